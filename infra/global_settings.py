@@ -4,14 +4,30 @@ nextscale runs inside notebooks and training programs, whose settings must stay 
 Importing a module therefore never changes a setting, and code that needs one restores it.
 """
 
+import gc
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 # This environment variable sets how many seconds a request is retried during a store's outage.
 STORE_WAIT = "NEXTSCALE_STORE_WAIT_S"
 STORE_WAIT_S = 60.0  # The default value of the variable.
 RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets this variable for its driver.
+
+
+@contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Pause the garbage collector, which would repeatedly scan the modules that a block imports.
+
+    The block must not process rows, whose memory would then stay in use.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class SharedSettings:

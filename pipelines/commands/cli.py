@@ -38,8 +38,6 @@ SECTIONS: dict[str, Commands] = {
 GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
 # This maps the name of a section or group to its further commands.
 LAB_COMMANDS = "nextscale.lab.commands:COMMANDS"
-# The garbage collector runs after this many new objects. Python's default is 700 to 2,000.
-GC_ALLOCATIONS = 50_000
 # Suggestions for command names that users may guess. Subcommands are suggested without an entry.
 OTHER_NAMES = {
     "schema": "init --schema",
@@ -58,7 +56,7 @@ OTHER_NAMES = {
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and return its exit status. A user's mistake prints one line and gives 2."""
     if argv is None:  # The process exists only for this command.
-        _collect_garbage_rarely()
+        atexit.register(gc.freeze)  # Python would otherwise scan all modules before it exits.
     arguments = list(sys.argv[1:] if argv is None else argv)
     root = create_commands()
     # Error messages start with the command's name, which has up to two words.
@@ -86,12 +84,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         cause = "".join(interrupt.args)
         print(f"\ninterrupted{cause}: run the same command again to resume", file=sys.stderr)
         return 130
-
-
-def _collect_garbage_rarely() -> None:
-    """Keep the garbage collector from scanning all modules while they load, and at the exit."""
-    gc.set_threshold(GC_ALLOCATIONS)
-    atexit.register(gc.freeze)
 
 
 @cache

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.global_settings import without_garbage_collection
 from nextscale.pipelines.commands.options import (
     TOKENIZER_HELP,
     Overrides,
@@ -269,10 +270,16 @@ def status(
     ] = False,
 ) -> None:
     """Draw the job, with each table's state, rows and time."""
-    from nextscale.infra.tables.leases import list_leases
-    from nextscale.pipelines.workspace.status import activity_lines, graph_lines, run_lines, status
+    with without_garbage_collection():  # Imports take most of this command's time.
+        from nextscale.infra.tables.leases import list_leases
+        from nextscale.pipelines.workspace.status import (
+            activity_lines,
+            graph_lines,
+            run_lines,
+            status,
+        )
 
-    dataset = load(recipe, overrides)
+        dataset = load(recipe, overrides)
     if runs:
         print_lines(run_lines(dataset.storage, dataset.dataset))
         return
