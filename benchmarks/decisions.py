@@ -15,7 +15,7 @@ import tempfile
 import time
 
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
@@ -76,7 +76,7 @@ VALUES = {
 
 
 def write_tables(storage: Storage, parts: int) -> None:
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         for part in range(parts):
             # Hashes of numbers: uniform, and the same whatever the threads.
             con.execute(
@@ -102,7 +102,7 @@ def decide_parts(storage: Storage, parts: int) -> str:
     places = dataset_parts((Source(name="web", kind="folder", path="x"),), (samples,))
     scored = tuple(ScoredPart(place, tuple(groups)) for place in places)
     record = decide(storage, Decision(f"first-{parts}", scored, DECIDE))
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         [counts] = con.execute(
             "SELECT count(*) FILTER (status = 'kept'), sum(repeats) FROM " + scan(storage, record)
         ).fetchall()
@@ -110,7 +110,7 @@ def decide_parts(storage: Storage, parts: int) -> str:
 
 
 def sort_bare(storage: Storage, parts: int) -> str:
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         for record, schema in zip(records(parts), TABLES.values(), strict=True):
             columns = ", ".join(f'max("{name}")' for name in schema.names if name != "error")
             con.execute(f"SELECT {columns} FROM {scan(storage, record)}").fetchall()
