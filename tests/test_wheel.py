@@ -13,6 +13,7 @@ import pytest
 from nextscale.infra.cluster import PACKAGES
 
 ROOT = Path(__file__).parents[1]
+UV = (sys.executable, "-m", "uv")  # It installs Ray in seconds, where pip needs a minute.
 RECIPE = """
 media: text
 dataset: texts
@@ -44,7 +45,7 @@ def wheel(tmp_path):
         return outputs(folder, names) if Path(folder) == ROOT else ()
 
     shutil.copytree(ROOT, tmp_path / "project", ignore=ignore)
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "./project", cwd=tmp_path)
+    run(*UV, "build", "project", "--wheel", "--out-dir=.", "--python", sys.executable, cwd=tmp_path)
     [path] = tmp_path.glob("nextscale-*.whl")
     return path
 
@@ -67,24 +68,28 @@ def test_the_wheel_is_complete_and_works_with_only_some_extras(wheel, tmp_path):
     texts = ["The boats came home with the tide."] * 2 + ["The harbour smelled of salt and tar."]
     (folder / "texts/a.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
-    pip = (sys.executable, "-m", "pip", "--python", programs / "python")
-    install = (*pip, "install", "--no-compile", "--constraint", ROOT / "constraints.txt")
+
+    def pip(*arguments):
+        return run(*UV, "pip", *arguments, "--python", programs / "python", cwd=folder)
+
+    def install(extras):
+        pip("install", f"{wheel}[{extras}]", "--constraint", ROOT / "constraints.txt")
 
     def nextscale(*arguments, status=0):
         return run(programs / "nextscale", *arguments, cwd=folder, status=status)
 
     # Texts can be curated without PyTorch.
-    run(*install, f"{wheel}[curate,text]")
-    assert "torch" not in run(*pip, "list")
+    install("curate,text")
+    assert "torch" not in pip("list")
     assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
     # The demo needs models, so it fails and names the extra to install.
     assert "nextscale[models]" in nextscale("curate", "demo", status=2)
 
     # What remains is the extra `query`, and py3langid, whose version `status` compares.
     heavy_packages = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 ftfy numba"
-    run(*pip, "uninstall", "--yes", *heavy_packages.split())
-    run(*install, f"{wheel}[query]")
-    assert "ray" not in run(*pip, "list").split()
+    pip("uninstall", *heavy_packages.split())
+    install("query")
+    assert "ray" not in pip("list").split()
     # `QUERY` prints the number of kept samples.
     assert run(programs / "python", "-c", QUERY, cwd=folder) == "2\n"
     assert "rejected copy" in nextscale("stats", "texts.yaml")
