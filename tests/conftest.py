@@ -1,6 +1,6 @@
 """Fixtures of all tests: real images, one Ray session, one S3 server.
 
-The tests run in three processes. All tests that use the Ray session share one of them.
+The tests run in several processes. All tests that use the Ray session share one of them.
 """
 
 import gc
@@ -236,6 +236,8 @@ def ray_session(s3_server: str) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
         patch.setenv("RAY_health_check_period_ms", "300")  # a killed node is lost after 5 checks
+        # Ray would end all but 4 idle workers, and each new one imports for 4 s.
+        patch.setenv("RAY_num_workers_soft_limit", "8")
         # Only pools with `num_gpus` use them, because each actor needs seconds to start.
         patch.setattr(cluster, "default_gpus", lambda: 0.0)
         patch.setattr(session, "is_ray_open", lambda: "ray_session" in _current_fixtures)
