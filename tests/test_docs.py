@@ -166,7 +166,10 @@ def test_the_recipe_runs_from_python(
     photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(photos, "my/photos")
+    # The default tokenizer needs seconds for each image on a CPU.
+    Path("my/photos").mkdir(parents=True)
+    for file in (*photos.glob("astronaut.*"), *photos.glob("coffee.*")):
+        shutil.copy(file, "my/photos")
     Path("photos.yaml").write_text(blocks("README.md", "yaml")[0], encoding="utf-8")
     namespace: dict[str, Any] = {}
     # The README's example defines the variables `dataset`, `packs` and `kept`.

@@ -218,7 +218,7 @@ def curated(recipe: Recipe, curated_once: Recipe) -> Recipe:
     return recipe
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def write_tokens() -> Callable[[Recipe], None]:
     """Adds tokens of the documents' ids (one of them failed) and two packs, as tables."""
     return _write_tokens
@@ -269,7 +269,7 @@ def _write_tokens(recipe: Recipe) -> None:
     _write(storage, "packs/mixed-256", packs, PACK_INDEX, "pack", (tokens,), metadata)
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def write_frames() -> Callable[..., TableRecord]:
     """Writes ``frames/<dataset>-256`` of the samples that are kept, by their classes over time."""
     return _write_frames

@@ -1,6 +1,7 @@
 """The queries of docs/reference/tables.md run, and views have the columns that it lists."""
 
 import re
+import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -44,22 +45,25 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.phases.curate.shots import CUTS
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import curate
 from tests.infra.shared_columns import assert_shared_columns_are_documented
 
 
-@pytest.fixture
-def con(
-    curated: Recipe,
-    curate_here: Callable[[Recipe], TableRecord],
+@pytest.fixture(scope="module")
+def curated(
+    curated_once: Recipe,
     write_tokens: Callable[[Recipe], None],
     write_frames: Callable[[Recipe, Sequence[str]], TableRecord],
-) -> duckdb.DuckDBPyConnection:
-    """All tables that a workspace can contain."""
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Recipe:
+    """A recipe whose workspace has all kinds of tables. Do not change them."""
+    curated = replace(curated_once, workspace=str(tmp_path_factory.mktemp("all") / "workspace"))
+    shutil.copytree(curated_once.workspace, curated.workspace)
     dataset = Dataset(curated)
     dataset.keep(*dataset.df("status = 'kept'", limit=1).key)
     judged = Captions(rules=(Rule(name="written", keep="len(text) > 0"),))
-    curate_here(replace(curated, duplicates=Duplicates(), captions=judged))
-    curate_here(replace(curated, dataset="all", decide=Decide()))
+    curate(replace(curated, duplicates=Duplicates(), captions=judged))
+    curate(replace(curated, dataset="all", decide=Decide()))
     write_tokens(curated)
     tokens = load_record(curated.storage, "tokens/mixed-256")
     assert tokens is not None
@@ -78,6 +82,11 @@ def con(
         save_record(curated.storage, replace(samples, table=f"{kind}/some"))
     write_downloads(curated.storage, samples)
     write_small_tables(curated.storage)
+    return curated
+
+
+@pytest.fixture
+def con(curated: Recipe) -> duckdb.DuckDBPyConnection:
     return catalog.connect(curated.storage)
 
 
@@ -191,7 +200,6 @@ def test_views_join_by_their_shared_columns(con: duckdb.DuckDBPyConnection) -> N
             assert len(joined) == len(con.sql(f"FROM {view}")) > 0, (view, partner_view)
 
 
-@pytest.mark.usefixtures("con")
 def test_catalog_sql_describes_every_view_and_column(curated: Recipe) -> None:
     assert DESCRIPTIONS.read_text() == describe_views(), "run `python -m docs.tools.reference_docs`"
     with duckdb.connect() as con:
@@ -209,7 +217,6 @@ def test_catalog_sql_describes_every_view_and_column(curated: Recipe) -> None:
         assert width.endswith("[pixels]")
 
 
-@pytest.mark.usefixtures("con")
 def test_duckdb_and_pandas_find_each_row_once_in_the_folder_of_any_table(curated: Recipe) -> None:
     write_catalog(curated.storage)
     # The tables that this file writes by hand have other paths.

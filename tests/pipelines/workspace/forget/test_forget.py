@@ -66,8 +66,9 @@ workspace: {tmp_path}/workspace
 sources: [{{name: a, kind: folder, path: {images}, part_rows: 4}}]
 scores: [{{name: heuristics, operators: [perceptual_hash, clarity]}}]
 duplicates: {{}}
+documents: {{level: 64}}
 tokenize: {{}}
-pack: {{packing: {{tokens_per_pack: 2048}}}}
+pack: {{packing: {{tokens_per_pack: 80}}}}
 """)
     return str(path)
 
@@ -117,16 +118,17 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     assert folders_with_remains >= {*table_names} - {"scores"} | {"packs", "duplicates"}
 
     # Start a training reader, and create reports and a mixture before the removal.
-    packs = open_packs(storage.path("packs/photos-256"))
+    packs = open_packs(storage.path("packs/photos-64"))
     packed_ids = documents_in(packs)
+    assert 2 < packs.num_packs < len(packed_ids)  # Several packs remain to be read.
     reader = iter(PackStream(packs, prefetch=0))
     streamed_packs = [next(reader)]
     for name in ("report.html", "report-what-if.html"):
         write_page(storage.path(name), render(TEMPLATES, "page.html"))
-    components = [{"name": "photos", "tokens": "photos-256", "share": 1}]
-    packing = {"tokens_per_pack": 2048}
+    components = [{"name": "photos", "tokens": "photos-64", "share": 1}]
+    packing = {"tokens_per_pack": 80}
     mixture = {"name": "mix", "workspace": storage.root, "components": components}
-    mixture |= {"packing": packing, "num_tokens": 3000}
+    mixture |= {"packing": packing, "num_tokens": 120}
     stored_mixture(build(Mixture, mixture)).materialize(storage)
 
     # A dry run lists the affected rows, and changes nothing.
@@ -147,16 +149,16 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     assert [pack.index for pack in streamed_packs] == list(range(packs.num_packs))
     streamed_ids = {d.doc_id for pack in streamed_packs[1:] for d in pack.documents}
     assert streamed_ids.isdisjoint(removal.documents)
-    remaining_ids = documents_in(open_packs(storage.path("packs/photos-256")))
+    remaining_ids = documents_in(open_packs(storage.path("packs/photos-64")))
     assert remaining_ids == [id_ for id_ in packed_ids if id_ not in removal.documents]
     assert len(remaining_ids) == len(packed_ids) - 2
 
-    for name in ("photos-256", "mix"):
+    for name in ("photos-64", "mix"):
         assert errors_in(storage, name) == []
 
     # The source still contains them, so their tombstones are indexed and pass the scores.
     assert update() == 2 + 2
-    assert errors_in(storage, "photos-256") == []
+    assert errors_in(storage, "photos-64") == []
 
     # A new image is processed incrementally.
     (images / "ben" / "new.txt").write_text("A new image.")
@@ -202,7 +204,7 @@ def test_user_files_survive_if_the_project_folder_is_the_workspace(
     # Create the workspace's own files, which a removal may delete.
     update()
     write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
-    derived_files = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
+    derived_files = [f"tokens/photos-64/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
     for name in derived_files:
         storage.write(name, b"{}")
     before = files_in(tmp_path)
@@ -326,7 +328,7 @@ def test_samples_whose_files_were_already_deleted_are_removed_too(recipe_file, u
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert list(find_remains(storage, replace(removal, hashes=frozenset()))) == []
     # Ben's three captioned images remain.
-    assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3
+    assert len(documents_in(open_packs(storage.path("packs/photos-64")))) == 3
 
 
 @pytest.mark.integration
@@ -345,7 +347,7 @@ def test_a_sample_that_remains_only_in_the_packs_is_removed(recipe_file, update,
     (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
     assert main([*FORGET, recipe_file, option, value, "--verify"]) == 0
-    packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
+    packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-64"))
     # Of five documents, the condition matches both of Anna's, and the list names only one.
     assert len(documents_in(packs)) == (3 if option == "--where" else 4)
 
@@ -541,7 +543,7 @@ def test_an_interrupted_removal_can_be_resumed(recipe_file, update, monkeypatch)
             pending = load_pending(recipe.storage)
             command.forget(recipe, pending or removal)
             assert list(find_remains(recipe.storage, removal)) == []
-            packs = open_packs(recipe.storage.path("packs/photos-256"))
+            packs = open_packs(recipe.storage.path("packs/photos-64"))
             assert all(read_pack(packs, i) for i in range(packs.num_packs))
 
 
