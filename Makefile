@@ -14,7 +14,8 @@ export PATH := $(PATH):$(CURDIR)/.venv/azurite/node_modules/.bin:$(CURDIR)/.venv
 unexport PYTHONDONTWRITEBYTECODE
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
-TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
+PROCESSES = 3
+TEST_OPTIONS ?= -n $(PROCESSES) --dist loadgroup --no-loadscope-reorder --durations 20
 PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines lab
 
 .PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench quality peers clean
@@ -65,6 +66,8 @@ check: setup  ## formatting, lint and types; changes nothing
 	$(BIN)/ruff check $(PACKAGES) benchmarks tests
 	$(BIN)/mypy
 
+# The fast tests rarely wait, and each process imports and collects for half a minute.
+test: PROCESSES = 2
 test: setup  ## the fast tests, or those of one package: make test PACKAGE=packing
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
 

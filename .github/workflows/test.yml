@@ -45,4 +45,4 @@ jobs:
           python-version: "3.13"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make test TEST_OPTIONS="-n 2 --dist loadgroup"
+      - run: make test
