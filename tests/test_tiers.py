@@ -51,7 +51,7 @@ def project(tmp_path: Path) -> Path:
 
 def run_pytest(project: Path, *options: str) -> str:
     command = [sys.executable, "-m", "pytest", "-rp", "--disable-plugin-autoload"]
-    command += ["-p", "xdist", "-p", "tests.tiers", *options]
+    command += ["-p", "xdist", "-p", "timeout", "-p", "tests.tiers", *options]
     return subprocess.run(command, cwd=project, capture_output=True, text=True, check=True).stdout
 
 

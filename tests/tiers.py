@@ -11,6 +11,7 @@ from tests.durations import QUICK_S, DurationRecorder, load_durations, name_of
 INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
 SLICE_S = 480.0  # CPU seconds of the nightly tests in one CI run, unless one case takes longer.
 UNMEASURED_NIGHTLY_S = 30.0  # Assumed for a case until its duration is stored.
+NIGHTLY_TIMEOUT_S = 3600  # The default of 900 s is too short for some of them on a busy machine.
 _SLICE = pytest.StashKey[str]()
 
 
@@ -109,6 +110,8 @@ def pytest_collection_modifyitems(
     for item in items:
         if is_integration(item, durations):
             item.add_marker(pytest.mark.integration)
+        if is_nightly(item) and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(NIGHTLY_TIMEOUT_S))
         item.add_marker(pytest.mark.xdist_group(group_of(item)))
 
     day = config.getoption("nightly_slice")

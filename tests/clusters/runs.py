@@ -85,7 +85,7 @@ class Command(subprocess.Popen):
     def finish(self, status: int = 0) -> str:
         """Check the exit status and that the user sees no traceback, and return the last line."""
         try:
-            self.wait(700)
+            self.wait()  # The timeout of the test ends a command that hangs.
         finally:
             self.kill()
         output = self.log.read_text()

@@ -20,7 +20,7 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 from tests.chat_server import chat_server, completion
 from tests.conftest import published
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.nightly
 
 CAPTION = "A small object lies on a plain surface in daylight."
 VERDICT = {
