@@ -88,6 +88,7 @@ class Command(subprocess.Popen):
             self.wait()  # The timeout of the test ends a command that hangs.
         finally:
             self.kill()
+            self.wait()  # Otherwise, a warning about this process would fail a later test.
         output = self.log.read_text()
         assert self.returncode == status, output
         assert "Traceback" not in output, output
