@@ -25,10 +25,12 @@ _DROP_ALL_OBJECTS = """
     ATTACH ':memory:' AS placeholder; USE placeholder; DETACH memory;
     ATTACH ':memory:' AS memory; USE memory; DETACH placeholder
 """
+# DuckDB 2.0 keeps freed memory, up to the peak of its last query, until its limit is lowered.
+_RELEASE_MEMORY = "SET memory_limit = '16MB'"
 
-# Each entry has the path of a workspace, and an empty database that may read it. The oldest entry
-# comes first.
-_idle: list[tuple[str, duckdb.DuckDBPyConnection]] = []
+# Each entry has the `_location` of a workspace, and an empty database that may read it. The oldest
+# entry comes first.
+_idle: list[tuple[tuple[str, str], duckdb.DuckDBPyConnection]] = []
 _idle_lock = threading.Lock()
 
 
@@ -89,33 +91,41 @@ def borrow(
     """Yield an empty database that can only access the workspace. See `open_database`.
 
     No other caller uses the database during the block, and its tables and views end with the block.
-    Its limits are not locked, so a user's statements belong into `catalog.connect` instead.
+    Its limits are not locked and attached databases would stay, so a user's statements belong into
+    `catalog.connect` instead.
     """
     if not storage.is_local:  # The client of a store remembers the sizes of files.
         with open_database(storage, memory_limit, threads) as connection:
             yield connection
         return
 
-    database = _take_idle(storage) or _open_reusable(storage)
+    location = _location(storage)
+    database = _take_idle(location) or _open_reusable(storage)
     try:
         database.execute(f"SET threads = {threads}; SET memory_limit = {literal(memory_limit)}")
         with database.cursor() as connection:  # Temporary objects belong to the cursor.
             yield connection
         database.execute(_DROP_ALL_OBJECTS)
+        database.execute(_RELEASE_MEMORY)
     except BaseException:
         database.close()  # After some errors, DuckDB refuses all further queries.
         raise
 
     with _idle_lock:
-        _idle.append((storage.path(), database))
+        _idle.append((location, database))
         del _idle[:-_MAX_IDLE_DATABASES]
 
 
-def _take_idle(storage: Storage) -> duckdb.DuckDBPyConnection | None:
+def _location(storage: Storage) -> tuple[str, str]:
+    """Return a workspace's path and its target, which DuckDB resolves once for its restrictions."""
+    return storage.path(), os.path.realpath(storage.path())
+
+
+def _take_idle(location: tuple[str, str]) -> duckdb.DuckDBPyConnection | None:
     """Remove an idle database of this workspace from the list and return it, if there is one."""
     with _idle_lock:
-        for position, (path, database) in enumerate(_idle):
-            if path == storage.path():
+        for position, (idle_location, database) in enumerate(_idle):
+            if idle_location == location:
                 del _idle[position]
                 return database
     return None

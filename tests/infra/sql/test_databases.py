@@ -6,6 +6,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import duckdb
+import psutil
 import pyarrow as pa
 import pytest
 
@@ -119,11 +120,30 @@ def test_a_reused_database_reads_the_new_content_of_a_file(storage: Storage) -> 
         assert read_rows(con, storage) == [(2,)]
 
 
+def test_a_workspace_can_become_a_link_between_two_steps(storage: Storage, tmp_path: Path) -> None:
+    with borrow(storage):
+        pass
+    Path(storage.root).rename(tmp_path / "larger-disk")
+    Path(storage.root).symlink_to(tmp_path / "larger-disk")
+    with borrow(storage) as con:
+        assert read_rows(con, storage) == [(1,)]
+
+
+@pytest.mark.integration
+def test_an_idle_database_returns_the_memory_of_its_last_step(storage: Storage) -> None:
+    process = psutil.Process()
+    with borrow(storage) as con:
+        con.execute("CREATE TEMP TABLE large AS SELECT hash(range) FROM range(50_000_000)")
+        busy_bytes = process.memory_info().rss
+    # The table has 400 MB.
+    assert process.memory_info().rss < busy_bytes - 200e6
+
+
 def test_only_a_few_idle_databases_are_kept(tmp_path: Path) -> None:
     for number in range(6):
         with borrow(Storage(str(tmp_path / str(number)))):
             pass
-    assert [Path(path).name for path, _ in databases._idle] == ["2", "3", "4", "5"]
+    assert [Path(path).name for (path, _), _ in databases._idle] == ["2", "3", "4", "5"]
 
 
 def test_a_forked_process_inherits_no_database(storage: Storage) -> None:
