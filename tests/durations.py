@@ -1,7 +1,8 @@
 """Measure the CPU time of tests, and store it in durations.json: `pytest --store-durations`.
 
 The file has the mean seconds per case of each test function that is slow or nightly. A case's time
-includes other processes, and an equal part of each fixture that it shares with other cases.
+includes other processes, and an equal part of each fixture that it shares with other cases. Cases
+that fail or are skipped end early, so they are not measured.
 """
 
 import fcntl
@@ -47,6 +48,7 @@ class DurationRecorder:
         self.file = file
         self.own_seconds: dict[pytest.Item, float] = {}  # These exclude shared fixtures.
         self.fixture_seconds: dict[object, float] = defaultdict(float)
+        self.unfinished: set[pytest.Item] = set()
 
     @pytest.hookimpl(wrapper=True)
     def pytest_fixture_setup(self, fixturedef: pytest.FixtureDef) -> Generator[None]:
@@ -68,6 +70,15 @@ class DurationRecorder:
             # The time of a process is lost if nobody waits for it, as with Ray's workers.
             self.own_seconds[item] = max(0.0, self._unshared_seconds() - started_s)
 
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(
+        self, item: pytest.Item
+    ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        if not report.passed:
+            self.unfinished.add(item)
+        return report
+
     def _unshared_seconds(self) -> float:
         """Return a CPU clock that omits the finished setups of shared fixtures."""
         return cpu_seconds() - sum(self.fixture_seconds.values())
@@ -76,6 +87,8 @@ class DurationRecorder:
         num_users = Counter(fixture for item in self.own_seconds for fixture in _fixtures_of(item))
         case_seconds = defaultdict(list)
         for item, seconds in self.own_seconds.items():
+            if item in self.unfinished:
+                continue
             for fixture in _fixtures_of(item):
                 seconds += self.fixture_seconds.get(fixture, 0.0) / num_users[fixture]
             case_seconds[name_of(item)].append(seconds)

@@ -36,6 +36,15 @@ def test_is_slow():
 def test_is_essential():
     subprocess.run([sys.executable, "-c", BUSY])
 """
+UNFINISHED = """
+import pytest
+
+def test_is_skipped():
+    pytest.skip("needs a server")
+
+def test_fails():
+    assert False
+"""
 NIGHTLY = "import pytest\n@pytest.mark.nightly\ndef test_long():\n    pass\n"
 
 
@@ -67,6 +76,16 @@ def test_a_measured_slow_test_leaves_the_fast_tier(project: Path) -> None:
 
     selected = run_pytest(project, "-m", "integration", "--collect-only", "-q")
     assert re.findall(r"::(\w+)", selected) == ["test_is_slow"]
+
+
+def test_a_skipped_or_failed_test_keeps_its_duration(project: Path) -> None:
+    (project / "tests/test_a.py").write_text(UNFINISHED)
+    durations = {"test_a.py::test_is_skipped": 50.0, "test_a.py::test_fails": 60.0}
+    (project / "tests/durations.json").write_text(json.dumps(durations))
+    with pytest.raises(subprocess.CalledProcessError) as error:
+        run_pytest(project, "--store-durations")
+    assert "1 failed, 1 skipped" in error.value.stdout
+    assert json.loads((project / "tests/durations.json").read_text()) == durations
 
 
 def test_consecutive_days_run_each_nightly_test_once_and_name_it(project: Path) -> None:
