@@ -90,14 +90,15 @@ def test_a_skipped_or_failed_test_keeps_its_duration(project: Path) -> None:
 
 def test_consecutive_days_run_each_nightly_test_once_and_name_it(project: Path) -> None:
     (project / "tests/test_always.py").write_text("def test_short():\n    pass\n")
-    for name in "abc":
+    for name in "abcd":
         (project / f"tests/test_{name}.py").write_text(NIGHTLY)
-    shares = {"a": 0.6, "b": 0.3, "c": 0.6}
+    shares = {"a": 0.6, "b": 0.3, "c": 0.6, "d": 5}
     durations = {f"test_{name}.py::test_long": share * SLICE_S for name, share in shares.items()}
     (project / "tests/durations.json").write_text(json.dumps(durations))
 
     first = run_pytest(project, "--nightly-slice", "20000")
     assert "nightly slice 0 (of 0 to 1): 1 of tests/test_a.py, 1 of tests/test_b.py" in first
+    assert "only in `make test-nightly`: test_d.py::test_long" in first
     always = "test_always.py::test_short"
     assert passed_tests(first) == {always, "test_a.py::test_long", "test_b.py::test_long"}
 

@@ -10,6 +10,7 @@ from tests.durations import QUICK_S, DurationRecorder, load_durations, name_of
 
 INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
 SLICE_S = 480.0  # CPU seconds of the nightly tests in one CI run, unless one case takes longer.
+MAX_CASE_S = 1200.0  # A longer case is in no slice, because CI could exceed its time limit.
 UNMEASURED_NIGHTLY_S = 30.0  # Assumed for a case until its duration is stored.
 NIGHTLY_TIMEOUT_S = 3600  # The default of 900 s is too short for some of them on a busy machine.
 _SLICE = pytest.StashKey[str]()
@@ -66,9 +67,11 @@ def select_slice(
 ) -> tuple[list[pytest.Item], str]:
     """Return all tests but the nightly ones of other days, and a description of this day's slice.
 
-    Consecutive days get consecutive slices, and the first one follows the last one.
+    Consecutive days get consecutive slices, and the first one follows the last one. The description
+    also names the cases that are too long for any slice.
     """
-    nightly = [item for item in items if is_nightly(item)]
+    too_long = [item for item in items if expected_seconds(item, durations) > MAX_CASE_S]
+    nightly = [item for item in items if is_nightly(item) and item not in too_long]
     slices = assign_slices(expected_seconds(item, durations) for item in nightly)
     num_slices = max(slices, default=0) + 1
     todays_index = day % num_slices
@@ -77,6 +80,8 @@ def select_slice(
     cases_by_file = Counter(item.location[0] for item in chosen)
     files = ", ".join(f"{count} of {file}" for file, count in sorted(cases_by_file.items()))
     description = f"nightly slice {todays_index} (of 0 to {num_slices - 1}): {files}"
+    for item in too_long:
+        description += f"\nonly in `make test-nightly`: {name_of(item)}"
     return [item for item in items if item in chosen or not is_nightly(item)], description
 
 
