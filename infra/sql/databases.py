@@ -106,11 +106,15 @@ def borrow(
         with database.cursor() as connection:  # Temporary objects belong to the cursor.
             yield connection
         database.execute(_DROP_ALL_OBJECTS)
-        database.execute(_RELEASE_MEMORY)
     except BaseException:
         database.close()  # After some errors, DuckDB refuses all further queries.
         raise
 
+    try:
+        database.execute(_RELEASE_MEMORY)
+    except duckdb.OutOfMemoryException:  # The caller still has a cursor or result of this database.
+        database.close()
+        return
     with _idle_lock:
         _idle.append((location, database))
         del _idle[:-_MAX_IDLE_DATABASES]

@@ -139,6 +139,18 @@ def test_an_idle_database_returns_the_memory_of_its_last_step(storage: Storage) 
     assert process.memory_info().rss < busy_bytes - 200e6
 
 
+def test_a_database_whose_memory_is_still_in_use_is_not_reused(
+    storage: Storage, opened: Mock
+) -> None:
+    with borrow(storage) as con:
+        rows = con.cursor().sql("SELECT hash(range) AS value FROM range(5_000_000) ORDER BY value")
+        reader = rows.to_arrow_reader(1000)
+        reader.read_next_batch()
+    with borrow(storage) as con:
+        assert read_rows(con, storage) == [(1,)]
+    assert opened.call_count == 2
+
+
 def test_only_a_few_idle_databases_are_kept(tmp_path: Path) -> None:
     for number in range(6):
         with borrow(Storage(str(tmp_path / str(number)))):
