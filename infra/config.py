@@ -32,7 +32,6 @@ from nextscale.infra.recipe_paths import (
     attach_folder,
     suggest_similar_path,
 )
-from nextscale.infra.removed_keys import explain_removal
 
 T = TypeVar("T")
 Overrides = Sequence[str] | Mapping[str, Any]
@@ -131,12 +130,6 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}  # type: ignore[arg-type]
     for key in tree:
         if key not in fields:
-            replacement = explain_removal(cls, key)
-            if replacement:
-                where = _dotted_key(place, key)
-                raise ConfigError(
-                    f"the key `{where}` was removed, because {replacement}: delete it"
-                )
             hint = _suggest_key(cls, str(key), place)
             raise ConfigError(f"unknown key `{_dotted_key(place, key)}`: {hint}")
 

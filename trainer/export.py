@@ -24,7 +24,6 @@ from safetensors.torch import save_file
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.latent_codebook import LatentCodebook
-from nextscale.infra.removed_keys import drop_fixed_keys
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.store.folders import (
     Location,
@@ -270,7 +269,7 @@ def read_model_metadata(folder: str | Path) -> ModelMetadata:
     if tree.get("model_type") != ModelMetadata.model_type:
         fix = "use a folder of `nextscale model export`"
         raise ConfigError(f"{folder} is not an exported model: {fix}")
-    return build(ModelMetadata, drop_fixed_keys(tree, folder), CONFIG)
+    return build(ModelMetadata, tree, CONFIG)
 
 
 def _read_config(folder: str | Path) -> dict[str, Any]:

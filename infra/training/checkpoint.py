@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.removed_keys import drop_fixed_keys
 from nextscale.infra.store.folders import Location, is_url, locate
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.distributed import Ranks
@@ -213,11 +212,10 @@ def read_state(
     unreadable = FileNotFoundError if is_url(checkpoint) else OSError
     try:
         state: dict[str, Any] = Storage(str(checkpoint)).read_json(STATE)
-        stored_settings = dict(state["settings"])
+        state["settings"] = dict(state["settings"])
     except (unreadable, ValueError, LookupError, TypeError, AttributeError) as error:
         raise damaged_checkpoint(checkpoint, f"state.json: {error}") from None
 
-    state["settings"] = drop_fixed_keys(stored_settings, checkpoint)
     if settings is not None:
         stored = _flatten(state["settings"])
         # The round trip through JSON turns tuples into lists, as in the stored settings.
