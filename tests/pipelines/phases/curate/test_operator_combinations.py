@@ -26,7 +26,7 @@ IMAGE = (
 ).split()
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # Frames have no caption.
 OPERATORS = {
-    "image": [*IMAGE, "defects", "detail", "generated"],
+    "image": [*IMAGE, "defects", "detail"],
     "video": [
         # `clip_hash` replaces `perceptual_hash`, and writes the same column.
         *(name for name in IMAGE if name not in (*WITH_CAPTION, "perceptual_hash")),
@@ -204,7 +204,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
     [
         ("image", "web_text", "WebText is for media `web` or `conversation`, not `image`"),
         ("web", "language", "Language is for media `text`, not `web`"),
-        ("text", "generated", "Generated is for media `image` or `pair`, not `text`"),
+        ("text", "defects", "Defects is for media `image` or `pair`, not `text`"),
         ("text", "reference_images", "use `reference_texts`"),
     ],
 )
