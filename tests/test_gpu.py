@@ -31,7 +31,6 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.video import transnet
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.vlm.caption import Caption
 from nextscale.packing.loss import fused_linear_cross_entropy
@@ -187,17 +186,6 @@ def test_raft_gives_the_optical_flow_of_the_cpu(batch):
     pair = image[:200, :200], image[:200, 4:204]
     results = on_both(lambda device: replace(flow, device=device).flow([pair])[0])
     np.testing.assert_allclose(*results, atol=0.05)
-
-
-@pytest.mark.integration
-def test_transnet_gives_the_cut_probabilities_of_the_cpu(assets):
-    # These are 8 random RGB frames with TransNet's input size of 27 x 48 pixels.
-    frames = np.random.default_rng(0).integers(0, 256, (8, 27, 48, 3), np.uint8)
-    file = assets / "weights/transnetv2_fp16.safetensors"
-    results = on_both(
-        lambda device: transnet.probabilities(transnet.load_transnet(str(file), device), frames)
-    )
-    np.testing.assert_allclose(*results, atol=0.01)
 
 
 @pytest.mark.integration

@@ -44,7 +44,7 @@ BY_TRAINING = {
 # For each extra, the operators, engines, modalities and sections that need it.
 BY_WORD = {
     "models": "aesthetics topics similarity image_embedding inner_embeddings image_classifier "
-    "image_type overlays web_junk edit_similarity image_features encoder transformers transnetv2",
+    "image_type overlays web_junk edit_similarity image_features encoder transformers",
     "semantic": "cropped semantic clusters learned",
     "ocr": "text_in_image signature subtitles",
     "vlm": "openai base_url",
@@ -67,7 +67,7 @@ LAST_STEP = {
     "compare": "tokenize",
     "run": "train",
 }
-_NAMING_KEYS = ("operators", "operator", "use", "engine", "media", "detector", "method", "path")
+_NAMING_KEYS = ("operators", "operator", "use", "engine", "media", "method", "path")
 _SECTIONS = ("encoder", "cropped", "semantic", "downloads", "base_url", "pdq")
 _NOT_CURATED = ("tokenizer", "tokenize", "pack", "train", "evaluate")
 

@@ -9,7 +9,6 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.operators.video.frame_selection import FrameSelection
-from nextscale.pipelines.engine.one_pass import share_workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow, transitions
@@ -53,18 +52,13 @@ def index_clips(
         return flow.index_sources(recipe, run, listings)
 
     listings = listings or list_sources(recipe.sources)
-    indexed = []
-    cut_phases = []
+    pool = recipe.clips.pool
+    samples = []
     for source in recipe.sources:
         table = Tables.VIDEOS.of(source.name)
         videos = index_and_join(storage, source, listings[source.name], run, table)
-        durations = run(storage, duration_phase(source, videos, shots, recipe.clips.pool))
-        indexed.append((source, videos, durations))
-        cut_phases.append(cut_phase(source, videos, durations, shots, recipe.clips.pool))
-
-    samples = []
-    for (source, videos, durations), phase in zip(indexed, share_workers(cut_phases), strict=True):
-        cuts = run(storage, phase)
+        durations = run(storage, duration_phase(source, videos, shots, pool))
+        cuts = run(storage, cut_phase(source, videos, durations, shots, pool))
         spans = run(storage, shot_phase(source, durations, cuts, shots))
         samples.append(run(storage, clip_phase(source, videos, spans)))
     return tuple(samples)
@@ -76,10 +70,8 @@ def check_inputs(recipe: VideoRecipe) -> Listings:
     Raises:
         ConfigError: If any of them is unusable.
     """
-    shots = () if recipe.clips.shots is None else (recipe.clips.shots.section_cuts,)
     needs_captions = recipe.transitions.operator.engine == "given"
-    operators = (*frame_operators(recipe), *shots)
-    return flow.check_workspace(recipe, operators, needs_captions=needs_captions)
+    return flow.check_workspace(recipe, frame_operators(recipe), needs_captions=needs_captions)
 
 
 def check_rules(recipe: VideoRecipe) -> None:

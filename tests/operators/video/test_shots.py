@@ -231,9 +231,7 @@ def test_one_more_frame_does_not_split_a_clip() -> None:
         ({"section_s": 0.0}, "section_s is 0.0"),
         ({"min_clip_s": 0.0}, "at least 0.05"),
         ({"max_clip_s": 3.0}, "twice min_clip_s"),
-        ({"detector": "transnetv2"}, "set both or neither"),
-        ({"weights": "x"}, "set both or neither"),
-        ({"detector": "transnetv2", "weights": "x", "threshold": 1.5}, "below 1"),
+        ({"threshold": 1.5}, "below 1"),
         ({"limit_s": 0.0}, "limit_s is 0"),
     ],
 )

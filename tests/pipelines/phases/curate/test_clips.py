@@ -150,10 +150,7 @@ def test_a_new_threshold_invalidates_only_decisions_and_later_tables(
             "TextProbe reads `bytes`",
         ),
         ({"frames": {"flow": {"method": "raft_large"}}}, "method raft_large needs `weights`"),
-        (
-            {"clips": {"shots": {"detector": "transnetv2"}}},
-            "`weights` belong to the detector transnetv2",
-        ),
+        ({"clips": {"shots": {"threshold": 1.5}}}, "choose a value below 1"),
         ({"decide": {"rules": [{"name": "r", "keep": "ocr_text = ''"}]}}, "ocr_text"),
         ({"transitions": {"rules": [{"name": "r", "keep": "nothing > 1"}]}}, "nothing"),
     ],
