@@ -220,14 +220,6 @@ def record_at(
     return record if fingerprint_then == record.fingerprint else None
 
 
-def oldest_replaced_record(storage: Storage, table: str) -> TableRecord | None:
-    """Return the oldest replaced version of a table that is still stored, or None."""
-    names = storage.names(f"{table}/_versions")
-    if not names:
-        return None
-    return _read_record(storage, f"{table}/_versions/{names[0]}")
-
-
 def replaced_unix_s(file_name: str) -> float:
     """Return when a table's version was replaced, given its file name in ``_versions``."""
     unix_ms = int(file_name.removesuffix(".json"))

@@ -1,7 +1,6 @@
 """The ``nextscale workspace`` commands for maintenance, and ``nextscale forget`` for takedowns."""
 
 import shlex
-import time
 from typing import Annotated
 
 from nextscale.pipelines.commands.options import (
@@ -16,14 +15,13 @@ from nextscale.pipelines.commands.options import (
     exit_status,
     load,
     option,
-    output,
     print_lines,
     print_next,
     run_confirmed,
 )
 from nextscale.pipelines.commands.recipe_argument import find_packs
 
-HELP = "Maintain tables: retry, debug, compact, gc, diff, audit, verify."
+HELP = "Maintain tables: retry, debug, compact, gc, audit, verify."
 
 
 def forget(
@@ -185,31 +183,6 @@ def gc(
         print_next("workspace gc", workspace or recipe, *options)
 
 
-def diff(
-    recipe: RecipeFile,
-    workspace: Workspace = None,
-    since: Annotated[
-        str,
-        option(
-            "Show the changes since this time, such as 2026-12-01T08:00, or 7d or 12h ago. The "
-            "recipe's `keep_versions_days` limits how far back this works.",
-            metavar="TIME",
-        ),
-    ] = "1d",
-    output: Annotated[
-        str | None, output("Write all changed rows to this CSV, JSON, Markdown or Parquet file.")
-    ] = None,
-) -> None:
-    """Show which decisions and captions have changed since a time."""
-    from nextscale.pipelines.recipes.locate import open_workspace
-    from nextscale.pipelines.reports.diff import diff
-    from nextscale.pipelines.reports.sql import parse_time
-
-    storage = open_workspace(workspace or recipe)
-    since_unix_s = parse_time(since, time.time())
-    print_lines(list(diff(storage, since_unix_s, output)))
-
-
 def audit(
     recipe: RecipeFile,
     overrides: Overrides = None,
@@ -254,4 +227,4 @@ def verify(
     return verify_equal(name, second, location)
 
 
-COMMANDS = (retry, debug, compact, gc, diff, audit, verify)
+COMMANDS = (retry, debug, compact, gc, audit, verify)

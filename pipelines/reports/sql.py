@@ -32,10 +32,10 @@ NUMBERS = frozenset(
 )
 
 
-def parse_time(text: str, now_s: float, option: str = "--since") -> float:
+def parse_time(text: str, now_s: float) -> float:
     """Convert an age, such as "7d" or "12h", or an ISO 8601 time to a Unix time in seconds.
 
-    An age counts back from ``now_s``. Invalid text raises a ConfigError that names ``option``.
+    An age counts back from ``now_s``. Invalid text raises a ConfigError.
     """
     hours_per_unit = {"h": 1, "d": 24}.get(text[-1:])
     try:
@@ -44,7 +44,7 @@ def parse_time(text: str, now_s: float, option: str = "--since") -> float:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
         raise ConfigError(
-            f"{option} is {text!r}: write 7d, 12h, or a time such as 2026-12-01T08:00"
+            f"--as-of is {text!r}: write 7d, 12h, or a time such as 2026-12-01T08:00"
         ) from None
 
 
@@ -77,7 +77,7 @@ def run_query(
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * MEMORY_FRACTION
     memory_limit = f"{int(memory_bytes) // 2**20}MiB"
     num_threads = os.cpu_count() or 1
-    at_s = None if as_of is None else parse_time(as_of, time.time(), "--as-of")
+    at_s = None if as_of is None else parse_time(as_of, time.time())
     con = catalog.connect(storage, memory_limit, num_threads, query=query, at_s=at_s)
     if at_s is not None and not con.execute("SHOW TABLES").fetchall():
         raise ConfigError(f"--as-of {as_of}: no table of the query existed then")

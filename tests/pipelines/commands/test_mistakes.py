@@ -33,7 +33,7 @@ OLD_NAMES = {
     "inspect-codes": "report --codes",
     "score-edits": "edits score",
     **dict.fromkeys(("train-tokenizer", "train-diffusion", "reinforce"), "train"),
-    **{name: f"workspace {name}" for name in "retry debug compact gc diff audit".split()},
+    **{name: f"workspace {name}" for name in "retry debug compact gc audit".split()},
     **{name: f"packs {name}" for name in "inspect verify simulate calibrate".split()},
     **{name: f"model {name}" for name in "sample evaluate serve-rewards".split()},
     **{name: f"edits {name}" for name in "find-subjects benchmark".split()},
@@ -132,7 +132,13 @@ def test_the_recipe_may_be_left_out_if_it_is_the_only_one(advice, capsys):
     query = "sql --format json 'SELECT count(*) AS n FROM results'"
     # A YAML file that is not a recipe does not count.
     Path("judge.yaml").write_text("model: other")
-    for line in ("status", "stats decide.rules=[]", "explain rocket.jpg", "workspace diff", query):
+    for line in (
+        "status",
+        "stats decide.rules=[]",
+        "explain rocket.jpg",
+        "workspace gc --dry-run",
+        query,
+    ):
         capsys.readouterr()
         assert main(shlex.split(line)) == 0
     assert json.loads(capsys.readouterr().out) == {"n": 2}

@@ -126,10 +126,10 @@ def con(folder, steps):
     since = datetime.now().isoformat()
     run(make_recipe(folder, RULES))
     workspace = ["-w", str(folder / "workspace")]
-    changes = str(folder / "changes.parquet")
-    assert main(["workspace", "diff", *workspace, "--since", since, "-o", changes]) == 0
+    earlier = ["sql", "FROM results", *workspace, "--as-of", since]
+    assert main([*earlier, "-o", str(folder / "earlier.parquet")]) == 0
     assert main(["workspace", "gc", *workspace, "--days", "0"]) == 0
-    assert main(["workspace", "diff", *workspace, "--since", since]) == 2
+    assert main(earlier) == 2
     with duckdb.connect() as con:
         con.execute((folder / "workspace/catalog.sql").read_text())
         yield con
@@ -159,8 +159,8 @@ def test_the_queries_about_curation_give_the_right_answers(ask, folder):
     assert {row[1:] for row in ask("licences")} == {("CC0", 3), ("MIT", 1), (None, 1)}
     # The query looks for copies of rocket.jpg, whose hashes differ in at most 4 bits.
     assert [key for key, bits in ask("resemble") if bits <= 4] == ["small_rocket.png"]
-    # The row has the dataset, the change, the old and new result, their count and an example.
-    assert ask("has changed") == [("d", "changed", "kept", "rejected later", 1, "later.png")]
+    # The row has the dataset, the old and new status, the reason, their count and an example.
+    assert ask("has changed") == [("d", "kept", "rejected", "later", 1, "later.png")]
 
     # The cost of each phase is the sum over its run logs, and the highest cost comes first.
     costs = Counter()
