@@ -1,13 +1,11 @@
-"""Scores for hidden defects, and balancing, learned scores, topics and search with embeddings.
+"""Scores for hidden defects, and learned scores, topics and search with embeddings.
 
     python -m benchmarks.meaning defects FOLDER [IMAGES]
     python -m benchmarks.meaning speed RECIPE [ROWS]
-    python -m benchmarks.meaning balance RECIPE
     python -m benchmarks.meaning learned RECIPE
 
 RECIPE is a curated dataset of photographs with `image_embedding` and an encoder. Its embeddings are
-the centres of ROWS synthetic ones, whose noise has the covariance of the real ones. For `balance`,
-it contains one image of each ImageNet class, whose names start with their WordNet id.
+the centres of ROWS synthetic ones, whose noise has the covariance of the real ones.
 """
 
 import io
@@ -15,7 +13,7 @@ import random
 import sys
 import tempfile
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,11 +30,9 @@ from nextscale.operators.image import defects
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.vectors import to_matrix
-from nextscale.pipelines.decisions.balance import divide
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.phases.curate import flow
-from nextscale.pipelines.phases.fitted.fit_clusters import default_levels, fit_hierarchy
 from nextscale.pipelines.phases.fitted.fit_filter import fit_head
 from nextscale.pipelines.phases.fitted.stored import choose_ids, part_paths, vectors_of
 from nextscale.pipelines.reports.search.search import Searcher
@@ -46,24 +42,6 @@ TEXTS = (
     "a red bus, a dog on a sofa, a bird in flight, a bowl of fruit, a mountain lake, a musician, "
     "a snake in the grass, an old car, a church at night, a child with a toy"
 ).split(", ")
-
-# Subjects, as numbers of ImageNet's classes.
-SUBJECTS = {
-    "dogs": [*range(151, 269)],
-    "birds": [*range(7, 25), *range(80, 101), *range(127, 147)],
-    "fish": [*range(7), *range(389, 398)],
-    "snakes": [*range(52, 69)],
-    "insects": [*range(300, 327)],
-    "monkeys": [*range(365, 385)],
-    "cats": [*range(281, 294)],
-    "fruit": [*range(943, 958)],
-    "dishes": [*range(924, 936), *range(959, 966)],
-    "landscapes": [718, 888, 970, *range(972, 981)],
-    "cars": [407, 436, 468, 511, 555, 569, 609, 627, 654, 656, 661, 675, 717, 734, 751, 817, 864],
-    "boats": [403, 472, 484, 510, 554, 576, 625, 628, 724, 780, 814, 871, 914],
-    "instruments": [401, 402, 420, 432, 486, 513, 541, 546, 558, 566, 579, 594, 642, 683, 699, 776],
-    "buildings": [410, 425, 483, 497, 498, 538, 580, 663, 668, 698, 832, 873],
-}
 
 
 def jpeg(image: Image.Image, quality: int) -> Image.Image:
@@ -113,25 +91,6 @@ def stored_embeddings(recipe) -> tuple[list[str], np.ndarray]:
     with nextscale.connect(recipe) as con:
         keys, vectors = zip(*con.sql(sql).fetchall(), strict=True)
     return [f"{recipe.sources[0].path}/{key}" for key in keys], np.array(vectors, np.float32)
-
-
-def measure_balance(path: str) -> None:
-    _, vectors = stored_embeddings(nextscale.load_recipe(path))
-    for frequent in "dogs", "birds":
-        size, results = round(len(SUBJECTS[frequent]) / 10), []
-        others = [classes for name, classes in SUBJECTS.items() if name != frequent]
-        for seed in range(100, 120):
-            rare = [n for classes in others for n in random.Random(seed).sample(classes, size)]
-            chosen = vectors[rare + SUBJECTS[frequent]]
-            centres, paths = fit_hierarchy(chosen, default_levels(len(chosen)), seed)
-            clusters = [paths[number] for number in (chosen @ centres.T).argmax(axis=1)]
-            counts = Counter(clusters)
-            kept = divide(size * len(SUBJECTS), counts)
-            shares = np.array([kept[cluster] / counts[cluster] for cluster in clusters])
-            of_rare = shares[: len(rare)].mean()
-            results.append((shares[len(rare) :].sum() / (of_rare * size), of_rare))
-        ratio, kept = np.percentile(results, [50, 0, 100], axis=0).T.round(2)
-        print(f"{frequent}: median, min, max of the ratio {ratio}, and of the rare images {kept}")
 
 
 def collage(images: list[Image.Image], rng: random.Random) -> Image.Image:

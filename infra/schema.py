@@ -458,28 +458,6 @@ CAPTIONS = make_schema(
     ERROR,
 )
 
-CLUSTERS = make_schema(
-    column(
-        "cluster",
-        pa.string(),
-        "",
-        "The cluster's numbers from the top level down, such as 3 or 3.12.",
-    ),
-    column("level", pa.int32(), "", "The depth in the hierarchy. The top level is 1."),
-    column("name", pa.string(), "", "Distinctive words from the cluster's captions, if any."),
-    column(
-        "num_fitted",
-        pa.int64(),
-        "count",
-        "How many of the images used for fitting belong to the cluster.",
-    ),
-    column(
-        "centre",
-        pa.list_(pa.float32()),
-        "",
-        "The cluster's centre as a unit vector. Null except at the finest level.",
-    ),
-)
 
 LABELS = make_schema(
     column(

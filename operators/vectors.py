@@ -98,7 +98,7 @@ def with_nulls(values: Any, has_value: Mask, type_: pa.DataType) -> pa.Array:
 
 @dataclass(frozen=True)
 class FittedFile:
-    """A file that the pipeline computes before an operator runs, such as its cluster centres."""
+    """A file that the pipeline computes before an operator runs, such as its reference images."""
 
     not_in_output: ClassVar[tuple[str, ...]] = ("workspace", "path")
 

@@ -133,9 +133,6 @@ CASES = {
     ),
     "loaders": Case("loaders 2 1", r"PackStream +# ms per pack(?s:.*)webdataset +# ms per pack"),
     "looking": Case("looking 200", r"202 rows(?s:.*)\nreport +CPU s: ", needs=("siglip2",)),
-    "meaning-balance": Case(
-        "meaning balance <embedded_crops>", r"birds: median, min, max .* \[ *#"
-    ),
     "meaning-defects": Case("meaning defects <jpegs> 1", r"JPEG 5 to 30, as PNG +1\.000"),
     "meaning-learned": Case(
         "meaning learned <embedded_crops>", r"watermark: precision #, recall #"

@@ -17,7 +17,6 @@ import pyarrow as pa
 from nextscale.infra.schema import (
     CANDIDATE,
     CAPTIONS,
-    CLUSTERS,
     COMPARISONS,
     CONTENTS,
     DECISIONS,
@@ -186,12 +185,6 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         "The samples that `hold_out` keeps from training. The rows of `held_out/mixture-<name>` "
         "have their name in `mixture`, and no `dataset`.",
         HELD_OUT,
-    ),
-    (
-        "clusters",
-        "clusters/<dataset>/",
-        "One row per cluster of the operator `clusters`.",
-        CLUSTERS,
     ),
     ("labels", "labels/<dataset>/", "One row per label of `nextscale explore`.", LABELS),
     ("overrides", "overrides/<dataset>/", "The overrides that the last run applied.", OVERRIDES),

@@ -12,7 +12,6 @@ from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables, parse_table
 RENAMED = {
     "downloads": {"status": "download_status"},
     "labels": {"name": "property", "value": "label", "caption": "corrected_caption"},
-    "clusters": {"level": "depth"},
     "scores": {"topic": "score_topic"},
     "overrides": {"caption": "corrected_caption"},
     "duplicates": {"group": "duplicate_group"},

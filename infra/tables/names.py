@@ -22,7 +22,6 @@ class Tables(StrEnum):
     SHOTS = auto()  # <source>
     SAMPLES = auto()  # <source>
     LABELS = auto()
-    CLUSTERS = auto()
     FILTERS = auto()  # <dataset>/<filter>
     REFERENCE_IMAGES = auto()
     REFERENCE_TEXTS = auto()  # <dataset>-<column>

@@ -13,7 +13,7 @@ from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 # Search, reports and `explore` show these columns next to the scores.
-_RESERVED = ("status", "reason", "repeats", "similarity", "place", "cluster", "cluster_top")
+_RESERVED = ("status", "reason", "repeats", "similarity", "place")
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ BY_TRAINING = {
 BY_WORD = {
     "models": "aesthetics topics similarity image_embedding inner_embeddings image_classifier "
     "image_type overlays web_junk edit_similarity image_features encoder transformers",
-    "semantic": "cropped semantic clusters learned",
+    "semantic": "cropped semantic learned",
     "ocr": "text_in_image signature subtitles",
     "vlm": "openai base_url",
     "text": "language web_text",

@@ -10,7 +10,6 @@ independently, and the result does not depend on the parts.
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -21,7 +20,6 @@ import duckdb
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
-from nextscale.operators.embeddings.clusters import ancestor
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,8 +45,7 @@ class Balance:
     max_repeats: int = 1  # How often a row may be used to reach the `target` distribution.
     total: int | None = None  # Maximum number of rows in the result, with repeats. Needs `target`.
     seed: int = 0  # Seed for the random selection of rows within each topic.
-    # Fraction of all rows to keep, by giving all topics the same cap. Topics such as `3.12` are
-    # paths in a tree, in which each node divides its rows among its children, from the top down.
+    # Fraction of all rows to keep, by giving all topics the same cap.
     share: float | None = None
 
     def __post_init__(self) -> None:
@@ -154,31 +151,19 @@ def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[
     return quota_by_topic
 
 
-def divide(total: int, counts: Mapping[str, int], depth: int = 1) -> dict[str, int]:
+def divide(total: int, counts: Mapping[str, int]) -> dict[str, int]:
     """Divide ``total`` rows as evenly as possible among topics, and return each topic's number.
 
-    Topics are paths in a tree, such as ``3.12``. All children of a node have the same cap, which is
-    as high as the node's rows allow (H. V. Vo et al., arXiv:2405.15613, section 3.3).
-
-    Args:
-        total: The number of rows to keep.
-        counts: The number of available rows for each topic.
-        depth: The tree depth that this call divides, for the recursion.
+    ``counts`` has the available rows of each topic. All topics have the same cap, which is as high
+    as ``total`` allows (H. V. Vo et al., arXiv:2405.15613, section 3.3).
     """
-    if len(counts) == 1:
-        return dict.fromkeys(counts, total)
-    children: dict[str, dict[str, int]] = defaultdict(dict)
-    for topic, count in counts.items():
-        children[ancestor(topic, depth)][topic] = count
-    by_size = sorted((sum(child.values()), name) for name, child in children.items())
-
-    # Small children come first, so that larger ones get what they cannot use.
-    rows: dict[str, int] = {}
-    for number, (size, name) in enumerate(by_size):
-        children_left = len(by_size) - number
-        child_total = min(size, total // children_left)
-        rows |= divide(child_total, children[name], depth + 1)
-        total -= child_total
+    # Small topics come first, so that larger ones get what they cannot use.
+    by_size = sorted(counts, key=lambda topic: (counts[topic], topic))
+    rows = {}
+    for number, topic in enumerate(by_size):
+        topics_left = len(by_size) - number
+        rows[topic] = min(counts[topic], total // topics_left)
+        total -= rows[topic]
     return rows
 
 

@@ -1,4 +1,4 @@
-"""Find image types, clusters and caption words that the rules remove more often than others."""
+"""Find image types and caption words that the rules remove more often than others."""
 
 from collections import Counter
 from typing import NamedTuple
@@ -8,25 +8,22 @@ import duckdb
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.phases.summary.counts import REASON
-from nextscale.pipelines.phases.summary.funnel import IS_SCORED, is_kept
+from nextscale.pipelines.phases.summary.funnel import IS_SCORED
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
-MIN_SAMPLES = 10  # Rarer clusters and words never get a warning.
+MIN_SAMPLES = 10  # Rarer words never get a warning.
 MAX_RELATIVE_PASS_RATE = 0.2  # A warning appears below this fraction of the dataset's pass rate.
-MAX_CLUSTERS = 100
 MAX_WARNINGS = 30
 _MAX_TYPES = 100  # A custom operator may write any values to `image_type`.
 _MAX_CAPTIONS = 200_000  # Words are counted in a random sample of this many captions.
 
 
 class Coverage(NamedTuple):
-    """Sample counts for one cluster or caption word. Failed samples are not counted."""
+    """Sample counts for one caption word. Failed samples are not counted."""
 
-    label: str  # The cluster's path, such as "3.1", or the word.
-    name: str  # The cluster's name. It is empty for a word.
+    label: str  # The word.
     seen: int
     passed: int  # Samples that pass all rules.
-    kept: int  # Samples that end up in the dataset.
 
 
 class TypeLosses(NamedTuple):
@@ -62,79 +59,44 @@ def losses_by_type(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Typ
     ]
 
 
-def cluster_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:
-    """Count the seen, passing and kept samples of every cluster, the largest cluster first."""
-    if "cluster_top" not in decided.columns(con).names:
-        return []
-
-    # A sample of cluster "3.1" counts for both "3" and "3.1".
-    ancestors = "list_transform(path, lambda _, i: array_to_string(path[:i], '.'))"
-    outcomes = _outcomes_sql(decided, "cluster")
-    rows = f"SELECT *, string_split(cluster, '.') AS path FROM ({outcomes})"
-    counted = _count_sql(f"SELECT unnest({ancestors}) AS label, passed, kept FROM ({rows})")
-
-    names = (
-        f"SELECT cluster AS label, name FROM clusters WHERE dataset = {literal(decided.dataset)}"
-    )
-    result = con.execute(
-        f"SELECT label, coalesce(name, ''), seen, passed, kept FROM ({counted}) "
-        f"LEFT JOIN ({names}) USING (label) ORDER BY seen DESC, label"
-    )
-    return [Coverage(*row) for row in result.fetchall()]
-
-
 def word_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:
-    """Count the seen, passing and kept samples for each frequent word in the source captions.
+    """Count the seen and passing samples for each frequent word in the source captions.
 
-    A passing sample satisfies all rules, and a kept sample ends up in the dataset.
-
-    The counts come from a random sample of the captions. The most frequent word comes first.
+    A passing sample satisfies all rules. The counts come from a random sample of the captions.
+    The most frequent word comes first.
     """
     rows = f"FROM ({_outcomes_sql(decided, 'caption')}) ORDER BY {PICK_ORDER} LIMIT {_MAX_CAPTIONS}"
     # A word has at least three letters, and counts once per caption.
     words = r"list_distinct(regexp_extract_all(lower(left(caption, 1000)), '\pL{3,}'))"
-    counted = _count_sql(f"SELECT unnest({words}) AS label, passed, kept FROM ({rows})")
+    occurrences = f"SELECT unnest({words}) AS label, passed FROM ({rows})"
     result = con.execute(
-        f"SELECT label, '', seen, passed, kept FROM ({counted}) WHERE seen >= {MIN_SAMPLES} "
-        "ORDER BY seen DESC, label"
+        f"SELECT label, count(*) AS seen, count(*) FILTER (passed) FROM ({occurrences}) "
+        f"GROUP BY label HAVING seen >= {MIN_SAMPLES} ORDER BY seen DESC, label"
     )
     return [Coverage(*row) for row in result.fetchall()]
 
 
 def almost_removed(
-    con: duckdb.DuckDBPyConnection, decided: Decided, groups: list[Coverage]
+    con: duckdb.DuckDBPyConnection, decided: Decided, words: list[Coverage]
 ) -> list[Coverage]:
-    """Return the clusters or words that pass the rules far less often than the whole dataset."""
+    """Return the words that pass the rules far less often than the whole dataset."""
     [(pass_rate,)] = con.execute(
         f"SELECT avg(passed::INTEGER) FROM ({_outcomes_sql(decided, 'key')})"
     ).fetchall()
-    lost = [
-        group
-        for group in groups
-        if group.seen >= MIN_SAMPLES
-        and group.passed < MAX_RELATIVE_PASS_RATE * pass_rate * group.seen
-    ]
+    lost = [word for word in words if word.passed < MAX_RELATIVE_PASS_RATE * pass_rate * word.seen]
     return lost[:MAX_WARNINGS]
 
 
 def _outcomes_sql(decided: Decided, column: str) -> str:
-    """Return a query for each sample's ``column``, whether it passed the rules, and if it is kept.
+    """Return a query for each sample's ``column``, and whether it passed the rules.
 
     It leaves out samples that failed, were taken down, or have no value in the column.
     """
-    kept = is_kept(decided.storage, decided.dataset)
     decisions = (
-        f"SELECT sample_id, len(failed_rules) = 0 OR status = 'kept' AS passed, "
-        f"{kept} AS kept FROM decisions "
+        f"SELECT sample_id, len(failed_rules) = 0 OR status = 'kept' AS passed FROM decisions "
         f"WHERE dataset = {literal(decided.dataset)} AND {IS_SCORED}"
     )
     return (
-        f"SELECT sample_id, {column}, d.passed, d.kept FROM ({decided.scores}) "
+        f"SELECT sample_id, {column}, d.passed FROM ({decided.scores}) "
         f"JOIN ({decisions}) AS d USING (sample_id) WHERE {column} IS NOT NULL"
     )
-
-
-def _count_sql(rows: str) -> str:
-    """Return a query that counts all, passing and kept samples per label in the query ``rows``."""
-    counts = "count(*) AS seen, count(*) FILTER (passed) AS passed, count(*) FILTER (kept) AS kept"
-    return f"SELECT label, {counts} FROM ({rows}) GROUP BY label"

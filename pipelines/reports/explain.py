@@ -184,7 +184,7 @@ def _read_sample_rows(
         name: type_ for name, type_, *_ in con.execute(f"DESCRIBE FROM {table_scan}").fetchall()
     }
     if "sample_id" not in columns and "sample_ids" not in columns:
-        return []  # Tables such as clusters and evaluations do not describe samples.
+        return []  # Tables such as evaluations do not describe samples.
 
     shown = ", ".join(quote(name) for name, type_ in columns.items() if "BLOB" not in type_)
     condition = "sample_id = ?" if "sample_id" in columns else "list_contains(sample_ids, ?)"

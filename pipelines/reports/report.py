@@ -191,10 +191,6 @@ def _sections(
         max_parts = 0 if subset.is_exact else MAX_CROP_PARTS  # 0 reads all parts.
         crops = sections.crop_section(storage, documents, partial(_show_any, recipe), max_parts)
 
-    clusters = coverage.cluster_coverage(con, decided)
-    # Subclusters have labels such as "3.1".
-    top_clusters = [cluster for cluster in clusters if "." not in cluster.label]
-    is_by_cluster = decided.config.balance is not None and decided.config.balance.by == "cluster"
     return {
         "dataset": dataset,
         "heading": recipe.modality.heading,
@@ -214,10 +210,8 @@ def _sections(
         ],
         "failures": _failure_examples(examples, subset.examples, with_examples),
         "image_types": coverage.losses_by_type(con, decided),
-        "clusters": top_clusters[: coverage.MAX_CLUSTERS],
-        "lost_clusters": coverage.almost_removed(con, decided, clusters),
         "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
-        "topics": [] if is_by_cluster else funnel.topics(con, decided),
+        "topics": funnel.topics(con, decided),
         "captions": sections.caption_section(con, subset.storage, captions) if captions else None,
         "rewritten": rewritten,
         **_reconstructions(recipe),

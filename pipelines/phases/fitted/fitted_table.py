@@ -18,16 +18,15 @@ from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
 
 @dataclass(frozen=True)
 class FittedTable(DriverTable):
-    """A table with what an operator needs before it can run, such as cluster centres."""
+    """A table with what an operator needs before it can run, such as learned weights."""
 
     # Returns the rows, whose first column must be unique, and the table's metadata.
     fit: Callable[[Storage], tuple[pa.Table, dict[str, Any]]]
-    follows_inputs: bool = True  # Whether the table is refitted when its input rows change.
 
     @cached_property
     def fingerprint(self) -> str:
-        """The hash whose change causes a refit. It covers the inputs only with `follows_inputs`."""
-        return records.fingerprint(self.row_spec, self.inputs if self.follows_inputs else ())
+        """The hash whose change causes a refit."""
+        return records.fingerprint(self.row_spec, self.inputs)
 
     def write(self, storage: Storage) -> TableRecord:
         """Run the fit, write its rows, and return the table's record."""
@@ -35,12 +34,7 @@ class FittedTable(DriverTable):
         # The file name includes the time, because an earlier fit may have the same fingerprint.
         file_hash = digest(self.fingerprint, str(time.time()))
         record = write_rows(storage, self.table, file_hash, rows)
-
-        # Without `follows_inputs`, new input rows cause no refit, so an empty result would stay
-        # forever. An empty fingerprint marks it as outdated, so that the next run fits again.
-        is_final = len(rows) > 0 or self.follows_inputs
-        fingerprint = self.fingerprint if is_final else ""
-        return replace(record, fingerprint=fingerprint, metadata=metadata)
+        return replace(record, fingerprint=self.fingerprint, metadata=metadata)
 
 
 def file_of(storage: Storage, record: TableRecord) -> FittedFile:

@@ -1,8 +1,8 @@
 """Fit operators before their score group runs.
 
-An operator sees one batch at a time, but some need more: cluster centres, the weights of a learned
-filter, or the references for decontamination. The driver stores this state in a small table, and
-passes it to the operator as a parameter.
+An operator sees one batch at a time, but some need more: the weights of a learned filter, or the
+references for decontamination. The driver stores this state in a small table, and passes it
+to the operator as a parameter.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,6 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
-from nextscale.operators.embeddings.clusters import Clusters
 from nextscale.operators.embeddings.inner_references import InnerReferences
 from nextscale.operators.embeddings.learned import Learned
 from nextscale.operators.embeddings.reference_images import ReferenceImages
@@ -23,7 +22,6 @@ from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.engine.table import TableAction
-from nextscale.pipelines.phases.fitted.fit_clusters import clusters_table
 from nextscale.pipelines.phases.fitted.fit_filter import filter_table
 from nextscale.pipelines.phases.fitted.fitted_table import file_of
 from nextscale.pipelines.phases.fitted.labels import load_labels
@@ -32,7 +30,7 @@ from nextscale.pipelines.recipes.images import ImageRecipe, image_operators
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 from nextscale.pipelines.sources.parts import dataset_parts
 
-FITTED = (Clusters, Learned, ReferenceImages)
+FITTED = (Learned, ReferenceImages)
 
 
 def needs_fitting(operator: Operator) -> bool:
@@ -69,16 +67,13 @@ def fit_operator(
         scorers = (operator.probe, *operator.scorers)
         inner = _attach_reference_images(recipe, operator.operator, scorers, run)
         return replace(operator, operator=inner)
-    if not isinstance(operator, Clusters | Learned):
+    if not isinstance(operator, Learned):
         return operator
 
     embedding_group = next(
         index for index, group in enumerate(recipe.scores) if "embedding" in group.columns.names
     )
     embeddings = [groups[embedding_group] for groups in earlier.values()]
-    if isinstance(operator, Clusters):
-        record = run(storage, clusters_table(dataset, operator, embeddings, samples))
-        return replace(operator, centres=file_of(storage, record))
 
     # A `Learned` score is fitted to a person's labels, and to SQL conditions on earlier scores.
     source_parts = dataset_parts(recipe.sources, tuple(samples))
@@ -137,7 +132,7 @@ def check_references(operators: Sequence[Operator]) -> None:
 def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
     """Raise ConfigError if a score group has a fitted operator that cannot run there.
 
-    Fitted operators (clusters, learned scores and reference images) work on embeddings or hashes
+    Fitted operators (learned scores and reference images) work on embeddings or hashes
     that an earlier group must have stored.
 
     ``columns`` are the columns that exist before the group runs.

@@ -187,7 +187,7 @@ def _limit(decisions: TableRecord) -> str:
 
 
 def _input_tables(storage: Storage, decisions: TableRecord) -> list[TableRecord]:
-    """Return the tables from the videos to the duplicates behind decisions, and their clusters."""
+    """Return the tables from the videos to the duplicates behind decisions."""
     find = partial(load_record, storage)
     tables = []
     for kind in (Tables.SAMPLES, Tables.SCORES, Tables.DUPLICATES):
@@ -201,7 +201,6 @@ def _input_tables(storage: Storage, decisions: TableRecord) -> list[TableRecord]
             tables += input_tables(samples, Tables.SHOTS, find)
     dataset = parse_table(decisions.table).name
     tables.append(load_record(storage, Tables.OVERRIDES.of(dataset)))
-    tables.append(load_record(storage, Tables.CLUSTERS.of(dataset)))
     return [record for record in tables if record is not None and not has_only_embeddings(record)]
 
 

@@ -36,7 +36,6 @@ from nextscale.pipelines.phases.curate.overrides import (
 from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import coverage
 from nextscale.pipelines.reports.contact_sheets import (
     PICK_ORDER,
     Choice,
@@ -124,7 +123,6 @@ class _Database(NamedTuple):
 
     subset: Subset
     con: duckdb.DuckDBPyConnection
-    clusters: list[coverage.Coverage]
 
 
 class Explorer:
@@ -164,10 +162,7 @@ class Explorer:
         # The rows are copied, because joining all tables for each page would take too long.
         rows = samples_sql(con, subset.restrict(self._decided, with_examples=True))
         con.execute(f"CREATE TABLE explored AS {rows}")
-
-        with catalog.connect(subset.storage, query="decisions clusters") as subset_con:
-            clusters = coverage.cluster_coverage(subset_con, subset.restrict(self._decided))
-        return _Database(subset, con, clusters)
+        return _Database(subset, con)
 
     def close(self) -> None:
         """Close the databases, and delete their temporary files."""
@@ -182,11 +177,6 @@ class Explorer:
     def _largest_con(self) -> duckdb.DuckDBPyConnection:
         """The connection to the largest open database, which has every sample shown so far."""
         return (self._complete or self._default).con
-
-    @property
-    def clusters(self) -> list[coverage.Coverage]:
-        """The sample counts of all clusters, in the database of the most recent `grid` call."""
-        return self._current.clusters
 
     @cached_property
     def _searcher(self) -> Searcher:
@@ -385,29 +375,6 @@ class Explorer:
         comment_end = "\n" if "--" in where else ""
         rule = {"name": "selection", "keep": f"({where}{comment_end}) IS NOT TRUE"}
         return "- " + json.dumps(rule, ensure_ascii=False)
-
-    def listed_clusters(self, selection: GridQuery) -> list[coverage.Coverage]:
-        """Return the sidebar's clusters: the children of the opened cluster, then the top level."""
-        # This finds the parent "3" in both forms that `cluster_link` writes:
-        # starts_with(cluster, '3.') and cluster = '3.1'.
-        opened = re.search(r"cluster(?:, | = )'([\d.]*)\.", selection.where)
-        parents = (opened[1], "") if opened else ("",)
-
-        listed = []
-        for parent in parents:
-            for cluster in self.clusters:
-                if cluster.label.rpartition(".")[0] == parent:
-                    listed.append(cluster)
-        return listed[: coverage.MAX_CLUSTERS]
-
-    def cluster_link(self, selection: GridQuery, path: str) -> str:
-        """Return the URL that shows the samples of a cluster, given its path such as "3.1"."""
-        has_children = any(cluster.label.startswith(f"{path}.") for cluster in self.clusters)
-        if has_children:
-            where = f"starts_with(cluster, {literal(path + '.')})"
-        else:
-            where = f"cluster = {literal(path)}"
-        return selection.link(where=where, text="", like="")
 
     def history(self, sample_id: str) -> dict[str, Any]:
         """Return the variables of a sample's page: the output of `explain`, and its media."""

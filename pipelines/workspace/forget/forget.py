@@ -49,7 +49,6 @@ from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.workspace.forget.condition import METADATA
 from nextscale.pipelines.workspace.forget.proof import find_remains
-from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.workspace.forget.purge_downloads import (
     Ranges,
     affected_downloads,
@@ -426,7 +425,6 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     removal.save(storage)  # Mark the takedown as pending, so that it resumes after a crash.
     forgotten.add(storage, removal.blocked)
 
-    purge_clusters(storage, places.files)  # This comes first, because it needs the embeddings.
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():
         replaced_files |= purge_table(storage, table, removal, affected)

@@ -16,6 +16,7 @@ from nextscale.pipelines.decisions.balance import (
     Balance,
     absent_topics,
     check_topics,
+    divide,
     prepare_quota,
     quotas,
     repeats_sql,
@@ -180,3 +181,10 @@ def test_a_balance_with_an_unknown_topic_is_refused() -> None:
         check_topics(Balance(target={"foods": 0.5}), TOPICS)
     with pytest.raises(ConfigError, match="topic `person`"):
         check_topics(Balance(by="topic", keep_rates={"person": 0.5}), TOPICS)
+
+
+def test_a_total_is_divided_evenly_among_the_topics_that_have_enough_rows():
+    counts = {"a": 100, "a.b": 100, "c": 2, "d": 30}
+    # Topic c has only 2 rows, so the other three share the remaining 53.
+    assert divide(55, counts) == {"c": 2, "d": 17, "a": 18, "a.b": 18}
+    assert all(sum(divide(total, counts).values()) == total for total in range(233))

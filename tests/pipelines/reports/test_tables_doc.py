@@ -20,7 +20,6 @@ from docs.tools.tables_doc import (
     view_fields,
 )
 from nextscale.infra.schema import (
-    CLUSTERS,
     COMPARISONS,
     DECISIONS,
     EVALUATIONS,
@@ -114,7 +113,6 @@ def write_small_tables(storage: Storage) -> None:
         "cuts/some": CUTS,
         "features/mixed-256": FEATURES,
         "shots/some": score_schema((Shots(),)),
-        "clusters/mixed": CLUSTERS,
         "filters/mixed/good": FILTERS,
         "held_out/mixed": HELD_OUT,
         "inherited_captions/mixed": INHERITED_CAPTIONS,

@@ -38,7 +38,7 @@ OPERATORS = {
     "conversation": ["web_text", "web_images"],
 }
 # They need an earlier group or files of references: see tests/pipelines/phases/fitted.
-WITH_OTHER_INPUTS = "clusters learned reference_images reference_texts inner_embeddings".split()
+WITH_OTHER_INPUTS = "learned reference_images reference_texts inner_embeddings".split()
 # Rules can use these measures of a file with any operators.
 MEASURES = {"text": "num_chars", "web": "num_images", "conversation": "num_images"}
 
@@ -165,7 +165,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
     # Collect the operators that this modality must accept.
     supported_names = {*OPERATORS[media], "reference_texts"}
     if media != "text":
-        supported_names |= {"reference_images", "clusters", "learned"}
+        supported_names |= {"reference_images", "learned"}
     if "web_images" in supported_names:
         supported_names |= set(IMAGE) - set(WITH_CAPTION)
     if media in ("video", "web", "conversation"):

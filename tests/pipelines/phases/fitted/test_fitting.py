@@ -1,8 +1,7 @@
-"""Score groups that read stored columns: clusters, learned scores and references."""
+"""Score groups that read stored columns: topics, learned scores and references."""
 
 import logging
 import shutil
-from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,9 +13,7 @@ from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.commands.cli import main
-from nextscale.pipelines.decisions.balance import divide
 from nextscale.pipelines.phases.curate import inputs
-from nextscale.pipelines.phases.fitted.fit_clusters import fit_hierarchy
 from nextscale.pipelines.phases.fitted.fit_filter import cross_validate, group_copies
 from nextscale.pipelines.phases.fitted.labels import save_labels
 from nextscale.pipelines.reports.report import write_report
@@ -80,88 +77,17 @@ def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
 
 
 @pytest.mark.nightly
-def test_clusters_keep_their_numbers_until_they_are_fitted_again():
-    add_shapes(range(60))
-    clusters = {"use": "clusters", "levels": [3, 12]}
-    sql = "SELECT key, cluster FROM scores"
-    recipe = curate_scenes(group(clusters))
-    first_clusters = dict(query(recipe, sql))
-    cluster_table = query(recipe, "FROM clusters")
-    # A path such as "2.1" starts with one of the 3 top-level clusters, which have 12 leaves.
-    assert len({*first_clusters.values()}) == 12
-    assert len({path.partition(".")[0] for path in first_clusters.values()}) == 3
-
-    # Each word of a cluster's name occurs at least twice in its captions.
-    for cluster, name in query(recipe, "SELECT cluster, name FROM clusters WHERE depth = 2"):
-        captions = query(recipe, f"SELECT caption FROM scores WHERE cluster = '{cluster}'")
-        assert all(str(captions).count(word) >= 2 for word in (name or "").split(", ") if word)
-
-    # A run in a new workspace finds the same clusters.
-    shutil.rmtree("workspace")
-    assert dict(query(curate_scenes(group(clusters)), sql)) == first_clusters
-
-    # New images are assigned to the existing clusters.
-    add_shapes(range(60, 90))
-    grown_clusters = dict(query(curate_scenes(group(clusters)), sql))
-    # The first 60 images keep their clusters, and the table of clusters is unchanged.
-    assert (
-        len(grown_clusters),
-        grown_clusters | first_clusters,
-        query(recipe, "FROM clusters"),
-    ) == (90, grown_clusters, cluster_table)
-
-    # Another seed fits the clusters again, now on all 90 images.
-    curate_scenes(group(clusters | {"seed": 1}))
-    assert query(recipe, "SELECT sum(num_fitted) FROM clusters WHERE depth = 1") == [(90,)]
-
-
-def test_a_total_is_divided_evenly_at_each_level_of_the_topic_tree():
-    counts = {"0.0": 100, "0.1": 100, "0.2": 2, "1.0": 30, "2.0": 5}
-    # Topic 2 has only 5 rows, so topics 0 and 1 get 25 each. Within topic 0, subtopic 0.2 has only
-    # 2 rows, and the other two share the remaining 23.
-    assert divide(55, counts) == {"2.0": 5, "1.0": 25, "0.2": 2, "0.0": 11, "0.1": 12}
-    # The topics have 237 rows in total.
-    assert all(sum(divide(total, counts).values()) == total for total in range(238))
-    # A topic may also be the parent of another topic. Both then share the total.
-    assert divide(3, {"a": 5, "a.b": 5}) == {"a": 1, "a.b": 2}
-
-
-def test_a_frequent_subject_does_not_get_more_clusters_at_the_top():
-    rng = np.random.default_rng(0)
-    # The vectors are noisy copies of ten subjects, of which subject 0 is ten times as frequent.
-    sizes = [400, *[40] * 9]
-    subject = np.repeat(np.arange(10), sizes)
-    vectors = rng.normal(size=(10, 32))[subject] + 0.6 * rng.normal(size=(len(subject), 32))
-    vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)
-
-    # The tree has up to 12 top-level clusters and 100 leaves. A vector gets the nearest leaf.
-    centres, paths = fit_hierarchy(vectors, (12, 100), seed=0)
-    clusters = np.array(paths)[(vectors @ centres.T).argmax(axis=1)]
-    counts = Counter(clusters.tolist())
-    # Balancing keeps 420 of the 760 samples. `shares` is each sample's chance of being kept.
-    kept = divide(420, counts)
-    shares = np.array([kept[cluster] / counts[cluster] for cluster in clusters])
-
-    # Subject 0 has 400 samples, but keeps at most twice the size of a rare subject.
-    assert shares[subject == 0].sum() <= 2 * 40
-    # The rare subjects keep almost all their samples.
-    assert shares[subject > 0].mean() >= 0.9
-
-
-@pytest.mark.nightly
 def test_the_report_warns_about_what_the_rules_remove():
     add_shapes(range(90))
     rules = [{"name": "colour", "keep": "NOT contains(caption, 'red')"}]
-    decide = {"rules": rules, "balance": {"by": "cluster", "share": 0.8}}
-    recipe = curate_scenes(group("clusters"), decide=decide)
+    decide = {"rules": rules, "balance": {"by": "right(key, 5)", "share": 0.8}}
+    recipe = curate_scenes(decide=decide)
     # One of six colours is red, so 75 of 90 shapes pass. Balancing keeps 80% of them.
     assert query(recipe, "SELECT count(*) FROM decisions WHERE status = 'kept'") == [(60,)]
     page = " ".join(Path(write_report(recipe)).read_text().split())
     assert "words of the captions: <b>red</b> (0 of 15 pass)." in page
-    assert "the size of each top-level cluster" in page
 
-    # `explain` works with clusters, and so do the reports that large datasets get from a subset.
-    assert main(["explain", "007.png", "-w", "workspace"]) == 0
+    # The reports that large datasets get from a subset agree.
     check_as_large(recipe)
 
 
@@ -242,14 +168,16 @@ def test_the_results_name_the_reference_image(photos):
         curate_scenes(reference)
 
 
+LEARNED = {"use": "learned", "name": "x"}
+
+
 @pytest.mark.parametrize(
     ("scores", "message"),
     [
-        ([group("image_embedding", "clusters")], "move it to a later group"),
-        ([EMBEDDINGS, group("clarity", "clusters")], "either media or the columns of earlier"),
-        ([group("clusters")], "reads `embedding`, which no earlier operator writes"),
-        ([EMBEDDINGS, group({"use": "clusters", "levels": [9, 3]})], "use growing numbers"),
-        ([EMBEDDINGS, group({"use": "learned", "name": "x", "labels": "width"})], "a condition"),
+        ([group("image_embedding", LEARNED)], "move it to a later group"),
+        ([EMBEDDINGS, group("clarity", LEARNED)], "either media or the columns of earlier"),
+        ([group(LEARNED)], "reads `embedding`, which no earlier operator writes"),
+        ([EMBEDDINGS, group(LEARNED | {"labels": "width"})], "a condition"),
         ([EMBEDDINGS, group({"use": "reference_images", "paths": ["none"]})], "does not exist"),
     ],
 )
@@ -260,34 +188,21 @@ def test_invalid_score_groups_are_reported(scores, message):
 
 
 @pytest.mark.integration
-def test_forget_removes_names_and_centres_but_not_the_blocklist():
-    add_shapes(range(40))
-    # Two noise images get a cluster that is named after their caption.
-    for name in "003", "004":
-        Image.effect_noise((64, 64), 80).save(f"images/{name}.png")
-        Path(f"images/{name}.txt").write_text("annabelle")
-    for folder, name in ("blocked", "003"), ("benchmark", "020"):
+def test_forget_removes_a_sample_that_is_also_a_reference():
+    add_shapes(range(8))
+    for folder, name in ("blocked", "003"), ("benchmark", "005"):
         Path(folder).mkdir()
         shutil.copy(f"images/{name}.png", folder)
     references = {"use": "reference_images", "paths": ["blocked", "benchmark"], "by": ["file"]}
-    meaning = group("clusters", references)
-    recipe = curate_scenes(meaning)
-    assert query(recipe, "SELECT reference FROM scores WHERE reference > '' ORDER BY key") == [
-        ("blocked/003.png",),
-        ("benchmark/020.png",),
-    ]
-    [(cluster,)] = query(recipe, "SELECT cluster FROM scores WHERE key = '003.png'")
-    sql = f"SELECT name, centre IS NULL FROM clusters WHERE cluster = '{cluster}'"
-    assert query(recipe, sql) == [("annabelle", False)]
+    recipe = curate_scenes(group(references))
+    sql = "SELECT reference FROM scores WHERE reference > '' ORDER BY key"
+    assert query(recipe, sql) == [("blocked/003.png",), ("benchmark/005.png",)]
 
-    # After the takedown, this cluster has neither a name nor a centre.
+    Path("images/003.txt").write_text("annabelle")
+    curate_scenes(group(references))
     assert main(["forget", "scenes.yaml", "--where", "caption = 'annabelle'", "--verify"]) == 0
-    add_shapes(range(40, 45))
-    curate_scenes(meaning)
-    assert query(recipe, sql) == [(None, True)]
-    assert "annabelle" not in str(query(recipe, "SELECT name FROM clusters"))
-    # Two of the 45 images were removed.
-    assert query(recipe, "SELECT count(cluster) FROM scores") == [(43,)]
+    curate_scenes(group(references))
+    assert query(recipe, sql) == [("benchmark/005.png",)]
 
 
 @pytest.mark.integration

@@ -34,7 +34,7 @@ def recipe(tmp_path_factory, photos):
         add_shapes(range(60))
         add_photos(photos)
         decide = {"rules": [{"name": "red", "keep": "caption NOT LIKE '%red %'"}]}
-        return curate_scenes({"name": "meaning", "operators": ["clusters"]}, decide=decide)
+        return curate_scenes(decide=decide)
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,7 @@ def total(page):
 
 
 @pytest.mark.integration
-def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
+def test_conditions_and_histograms_filter_the_grid(page, recipe):
     # The dataset has 60 shapes and 9 photos, and a page shows 48 samples.
     assert (total(page), page.locator("figure img").count()) == (69, 48)
     show(page, "status = 'rejected' OR width > 500")
@@ -100,9 +100,8 @@ def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
         < total_before
     )
 
-    # After a click on a cluster, the copied rule rejects exactly the shown samples.
-    page.locator("#clusters a").first.click()
-    page.wait_for_url("**cluster**")
+    # The copied rule rejects exactly the shown samples.
+    show(page, "width > 500")
     page.click("#copy")
     expect(page.locator("#status")).to_have_text("Copied.")
     [rule] = yaml.safe_load(page.evaluate("navigator.clipboard.readText()"))
