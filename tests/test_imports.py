@@ -213,8 +213,8 @@ def test_status_of_the_starter_imports_neither_pandas_nor_the_client_of_the_hub(
 
 # The folders and modules of pipelines/, from the lowest layer to the highest.
 LAYERS = [
-    "pages",
     "engine",
+    "pages",
     "sources",
     "decisions",
     "recipes",

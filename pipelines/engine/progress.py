@@ -146,3 +146,9 @@ def clock(seconds: float) -> str:
     minutes, whole_seconds = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02d}:{whole_seconds:02d}"
+
+
+def format_duration(duration_s: float) -> str:
+    """Format a duration in seconds, or in hours if it is at least an hour."""
+    hours = duration_s / 3600
+    return f"{hours:,.1f} h" if hours >= 1 else f"{duration_s:,.1f} s"

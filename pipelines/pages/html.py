@@ -12,6 +12,7 @@ from typing import Any
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.pages.templates import TEMPLATES
 
 POLICY = "default-src 'none'; img-src data:; media-src data:; style-src 'unsafe-inline'"
@@ -120,12 +121,6 @@ def clean(value: object, limit: int = 200) -> str:
     shown = "".join(char if char.isprintable() or char in _JOINERS else "\ufffd" for char in line)
     is_complete = len(shown) <= limit and len(text) <= max_scanned
     return shown if is_complete else shown[: limit - 1].rstrip() + "…"
-
-
-def format_duration(duration_s: float) -> str:
-    """Format a duration in seconds, or in hours if it is at least an hour."""
-    hours = duration_s / 3600
-    return f"{hours:,.1f} h" if hours >= 1 else f"{duration_s:,.1f} s"
 
 
 def jpeg_uri(data: bytes) -> str:

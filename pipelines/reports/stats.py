@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from nextscale.infra.sql import databases
 from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.pages.charts import number
-from nextscale.pipelines.pages.html import format_duration
 from nextscale.pipelines.phases.summary.counts import frames_of
 from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
 from nextscale.pipelines.phases.summary.funnel import (

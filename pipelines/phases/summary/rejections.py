@@ -14,8 +14,8 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.thresholds import thresholds
+from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.pages.html import format_duration
 from nextscale.pipelines.phases.summary.counts import NOT_PACKED
 from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
