@@ -34,10 +34,6 @@ from .packing.strategies import Packing as Packing
 from .packing.tensors import PackTensors as PackTensors
 from .packing.tensors import pack_tensors as pack_tensors
 from .packing.tensors import sequence_tensors as sequence_tensors
-from .pipelines.api import Dataset as Dataset
-from .pipelines.api import connect as connect
-from .pipelines.api import init as init
-from .pipelines.api import open as open
 from .pipelines.decisions.balance import Balance as Balance
 from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
@@ -63,8 +59,12 @@ from .pipelines.recipes.texts import TextRecipe as TextRecipe
 from .pipelines.recipes.videos import VideoRecipe as VideoRecipe
 from .pipelines.recipes.web import ConversationRecipe as ConversationRecipe
 from .pipelines.recipes.web import WebRecipe as WebRecipe
-from .pipelines.reports.notebook import Samples as Samples
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
+from .pipelines.tools.api import Dataset as Dataset
+from .pipelines.tools.api import connect as connect
+from .pipelines.tools.api import init as init
+from .pipelines.tools.api import open as open
+from .pipelines.tools.reports.notebook import Samples as Samples
 
 __version__: str

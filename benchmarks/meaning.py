@@ -35,7 +35,7 @@ from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.fitted.fit_filter import fit_head
 from nextscale.pipelines.phases.fitted.stored import choose_ids, part_paths, vectors_of
-from nextscale.pipelines.reports.search.search import Searcher
+from nextscale.pipelines.tools.reports.search.search import Searcher
 
 PART_ROWS = 100_000
 TEXTS = (

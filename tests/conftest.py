@@ -31,9 +31,9 @@ from nextscale.examples.demo.clips import make_clips
 from nextscale.examples.demo.images import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
-from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import in_process, session
 from nextscale.pipelines.engine.workers import UnitWorker
+from nextscale.pipelines.tools.commands.cli import show_messages
 from nextscale.tests.model_hub import Hub, serve_hub
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 

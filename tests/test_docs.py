@@ -29,7 +29,6 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.commands.cli import create_commands
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
@@ -37,7 +36,8 @@ from nextscale.pipelines.run import pipeline_of
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import find_modality
-from nextscale.pipelines.workspace.starter import StarterOptions, render_starter
+from nextscale.pipelines.tools.commands.cli import create_commands
+from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
 
 ROOT = Path(__file__).parents[1]
 GUIDES = sorted(path.relative_to(ROOT) for path in ROOT.glob("docs/guides/*.md"))

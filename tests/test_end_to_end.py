@@ -16,8 +16,8 @@ from nextscale.examples.demo.images import write_demo_source
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import run
+from nextscale.pipelines.tools.reports.report import write_report
 
 pytestmark = pytest.mark.integration
 

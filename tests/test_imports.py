@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.tools.commands.cli import main
 
 ROOT = Path(__file__).parents[1]
 MAY_IMPORT = {
@@ -36,7 +36,7 @@ LIGHT = {
     "trainer.train": ("torch",),
     "infra.sequence.layout": (),
     "infra.sequence.schedules": (),
-    "pipelines.commands.cli": (),
+    "pipelines.tools.commands.cli": (),
     "pipelines.phases.train.train": (),  # `nextscale train` only needs the extra `train`
 }
 
@@ -192,7 +192,7 @@ def test_commands_on_an_up_to_date_workspace_import_neither_torch_nor_ray(
     assert main(["pack", str(path), "--num-cpus", "1"]) == 0
 
     # A new process runs each command on the finished workspace. `sys.argv[1]` is the recipe.
-    lines = ["from nextscale.pipelines.commands.cli import main"]
+    lines = ["from nextscale.pipelines.tools.commands.cli import main"]
     for command in ("curate", "pack", "run", "status", "stats", "export"):
         lines.append(f"assert main(['{command}', sys.argv[1]]) == 0")
     assert loaded_packages("\n".join(lines), str(path)) <= {"duckdb", "PIL", "cv2"}
@@ -205,7 +205,7 @@ def test_status_of_the_starter_imports_neither_pandas_nor_the_client_of_the_hub(
     assert main(["init", "images", str(photos), "--no-captions"]) == 0
     assert siglip2 in Path("images.yaml").read_text()
 
-    code = "from nextscale.pipelines.commands.cli import main\n"
+    code = "from nextscale.pipelines.tools.commands.cli import main\n"
     code += "assert main(['status', sys.argv[1]]) == 0"
     slow_modules = ("duckdb", "pandas", "huggingface_hub.hf_api", "torch")
     assert loaded_packages(code, str(tmp_path / "images.yaml"), among=slow_modules) == {"duckdb"}
@@ -213,21 +213,22 @@ def test_status_of_the_starter_imports_neither_pandas_nor_the_client_of_the_hub(
 
 # The folders and modules of pipelines/, from the lowest layer to the highest.
 LAYERS = [
+    "tools",  # Its `__init__.py` is empty.
     "engine",
-    "pages",
     "sources",
     "decisions",
     "recipes",
     "phases",
     "run",
     "mix",
-    "export",
-    "reports",
-    "workspace",
-    "api",
     "ray_data",
-    "find_subjects",
-    "commands",
+    "tools.pages",
+    "tools.export",
+    "tools.reports",
+    "tools.workspace",
+    "tools.api",
+    "tools.find_subjects",
+    "tools.commands",
 ]
 
 
@@ -253,8 +254,14 @@ def imports_of(package: str) -> dict[str, set[str]]:
 
 
 def folder_of(module: str) -> str:
-    """Return the folder of a module, or the module itself if it is not in a folder."""
-    return module.split(".")[2] if module.count(".") > 1 else module
+    """Return the folder of a module, or the module itself if it is not in a folder.
+
+    The folders inside ``tools`` count separately.
+    """
+    names = module.split(".")
+    if names[2:3] == ["tools"]:
+        return ".".join(names[2:4])
+    return names[2] if len(names) > 2 else module
 
 
 def find_cycle(graph: Mapping[str, set[str]]) -> list[str]:
@@ -300,12 +307,15 @@ def test_find_cycle_returns_the_modules_of_a_cycle() -> None:
 
 def test_only_commands_parse_arguments() -> None:
     for path in PRODUCT:
-        folder = path.relative_to(ROOT).parts[:2]
-        if folder not in (("pipelines", "commands"), ("lab", "commands.py")):
+        if not str(path.relative_to(ROOT)).startswith(
+            ("pipelines/tools/commands/", "lab/commands")
+        ):
             parsers = {name.partition(".")[0] for name in imported(path)} & PARSERS
             # Published weights contain a pickled `argparse.Namespace`.
             assert not parsers or path.name == "weight_files.py", f"{path} imports {parsers}"
-            assert not any(name.startswith("pipelines.commands") for name in imported(path)), path
+            assert not any(
+                name.startswith("pipelines.tools.commands") for name in imported(path)
+            ), path
 
 
 def test_every_reference_to_the_lab_is_in_its_readme_and_resolves() -> None:

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import nextscale
 from benchmarks.ablations import fashion, report, sources
-from nextscale.pipelines.commands.cli import show_messages
+from nextscale.pipelines.tools.commands.cli import show_messages
 
 EXPERIMENTS = ("latent", "shapes", "resampling", "accumulated", "residual")
 FIGURE = fashion.FOLDER / "ablations.png"

@@ -13,9 +13,9 @@ from nextscale.examples.demo.stages import Stage, describe_stages
 from nextscale.examples.demo.update import finish_training, run_and_report
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.networks.hub import HubOfflineError
-from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.tools.commands.cli import show_messages
 
 OFFLINE = ("encoder=null", "scores.models.operators=[aesthetics, topics]")
 FOR_LATENT = ("astronaut.png", "coffee.png", "rocket.jpg")

@@ -9,9 +9,9 @@ from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.inspect.codes import inspect_codes
-from nextscale.pipelines.reports.simulate.scenario import Scenario
-from nextscale.pipelines.reports.simulate.simulate import simulate_packing
+from nextscale.pipelines.tools.reports.inspect.codes import inspect_codes
+from nextscale.pipelines.tools.reports.simulate.scenario import Scenario
+from nextscale.pipelines.tools.reports.simulate.simulate import simulate_packing
 
 CODED_IMAGES = 2
 RANKS = 4

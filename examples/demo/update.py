@@ -5,8 +5,8 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.phases.train.train import train_packs, train_state
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import Step, run
+from nextscale.pipelines.tools.reports.report import write_report
 
 REPORT = "report.html"
 

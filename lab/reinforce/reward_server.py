@@ -27,8 +27,8 @@ from nextscale.operators.operator import (
     prepare_operators,
     with_encoders,
 )
-from nextscale.pipelines.pages.server import listen
 from nextscale.pipelines.recipes.kinds import find_recipe
+from nextscale.pipelines.tools.pages.server import listen
 
 
 def serve_rewards(name: str, host: str = "127.0.0.1", port: int = 8100) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 import nextscale
 from nextscale.tests.inference.serving import serve_llama_cpp, write_recipe
-from nextscale.tests.pipelines.workspace.starter_data import write_edit, write_event
+from nextscale.tests.pipelines.tools.workspace.starter_data import write_edit, write_event
 
 pytestmark = pytest.mark.nightly
 

@@ -10,9 +10,9 @@ from nextscale.pipelines.phases.summary import counts, subset
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
-from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.reports.stats import dataset_stats
+from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.reports.stats import dataset_stats
 
 
 def check_as_large(recipe: Recipe) -> None:

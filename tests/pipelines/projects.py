@@ -9,7 +9,7 @@ import numpy as np
 from PIL import Image
 
 import nextscale
-from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.tools.commands.cli import main
 
 HASHES = {"name": "hashes", "operators": ["perceptual_hash"]}
 COPY_RULE = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}

@@ -21,9 +21,9 @@ from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate, pack_table
 from nextscale.pipelines.sources.index import compact
-from nextscale.pipelines.workspace.forget.forget import forget
-from nextscale.pipelines.workspace.forget.proof import find_remains
-from nextscale.pipelines.workspace.forget.removal import PENDING, load_pending, select_samples
+from nextscale.pipelines.tools.workspace.forget.forget import forget
+from nextscale.pipelines.tools.workspace.forget.proof import find_remains
+from nextscale.pipelines.tools.workspace.forget.removal import PENDING, load_pending, select_samples
 
 STEPS = int(os.environ.get("NEXTSCALE_HISTORY_STEPS", "20"))
 SEEDS = range(1, 1 + int(os.environ.get("NEXTSCALE_HISTORIES", "1")))

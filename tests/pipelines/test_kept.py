@@ -8,14 +8,14 @@ import pytest
 from PIL import Image
 
 import nextscale
-from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.explain import explain
-from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
-from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.reports.search.search import search
-from nextscale.pipelines.reports.stats import stats_lines
+from nextscale.pipelines.tools.export.export import export_dataset
+from nextscale.pipelines.tools.reports.explain import explain
+from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.reports.search.search import search
+from nextscale.pipelines.tools.reports.stats import stats_lines
 
 
 @pytest.mark.integration

@@ -12,7 +12,7 @@ from nextscale.pipelines.recipes.recipe import Recipe
 
 CODE = """
 import json, sys
-from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.tools.commands.cli import main
 for arguments in json.loads(sys.argv[1]):
     assert not main(arguments), arguments
     loaded = {"torch", "ray", "cv2", "PIL", "numba"} & sys.modules.keys()

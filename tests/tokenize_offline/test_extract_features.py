@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.tokenize import token_phases, update_tokens
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate, run
-from nextscale.pipelines.workspace.status import status
-from nextscale.pipelines.workspace.verify.verify import verify_packs
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.workspace.status import status
+from nextscale.pipelines.tools.workspace.verify.verify import verify_packs
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from tests.pipelines.workspace.forget.test_places import MODALITIES, add_image, write_recipe
+from tests.pipelines.tools.workspace.forget.test_places import MODALITIES, add_image, write_recipe
 
 
 @pytest.fixture(autouse=True)

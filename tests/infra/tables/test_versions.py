@@ -16,7 +16,7 @@ from nextscale.infra.tables.versions import (
     unused_answers,
     unused_files,
 )
-from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.tools.commands.cli import main
 
 DAY_S = 24 * 3600
 

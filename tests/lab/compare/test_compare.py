@@ -10,9 +10,9 @@ import yaml
 import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.lab.compare.variants import load_experiment
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
 from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 

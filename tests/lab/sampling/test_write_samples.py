@@ -9,7 +9,7 @@ from PIL import Image
 
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.diffusion.decoder import DecoderSettings, DiffusionDecoder, save
-from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline import checkpoint
 
 

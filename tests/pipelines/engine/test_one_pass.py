@@ -28,10 +28,10 @@ from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup, gate_sql
-from nextscale.pipelines.reports.what_if import what_if_lines
 from nextscale.pipelines.run import outdated_tables
 from nextscale.pipelines.sources import read
-from nextscale.pipelines.workspace import init
+from nextscale.pipelines.tools.reports.what_if import what_if_lines
+from nextscale.pipelines.tools.workspace import init
 from tests.pipelines.conftest import this_process
 from tests.scenes import query
 

@@ -32,7 +32,7 @@ from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.recipe import ScoreGroup
-from nextscale.pipelines.workspace.status import run_lines
+from nextscale.pipelines.tools.workspace.status import run_lines
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 # Workers cannot import a test module: its classes travel by value.

@@ -23,7 +23,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines import run
-from nextscale.pipelines.commands import cli
 from nextscale.pipelines.decisions.duplicates import blocks
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.phases.curate.overrides import save_overrides
@@ -31,6 +30,7 @@ from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.sources import index
+from nextscale.pipelines.tools.commands import cli
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media, scanner
 from tests.pipelines.histories.inputs import Inputs, Item, Row, input_of

@@ -16,8 +16,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Schedules
 from nextscale.infra.training.log import read_log
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.mix import mix
+from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
 from nextscale.tokenize_offline.tokenizers.latent import Latent

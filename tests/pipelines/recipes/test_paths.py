@@ -14,9 +14,9 @@ from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import outdated_tables
-from nextscale.pipelines.workspace.init import create_recipe
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.workspace.init import create_recipe
 
 MODULE = """\
 import pyarrow.compute as pc

@@ -13,15 +13,15 @@ import pytest
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl
-from nextscale.pipelines.workspace.estimate.sample import sample_sources
-from nextscale.pipelines.workspace.init import create_recipe
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
+from nextscale.pipelines.tools.workspace.init import create_recipe
 from tests.chat_server import chat_server, completion
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table

@@ -18,8 +18,8 @@ from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source, find_modality
-from nextscale.pipelines.workspace.layouts.detect import detect_layout
-from nextscale.pipelines.workspace.layouts.survey import Survey
+from nextscale.pipelines.tools.workspace.layouts.detect import detect_layout
+from nextscale.pipelines.tools.workspace.layouts.survey import Survey
 
 
 def image(level, size=(32, 24)):

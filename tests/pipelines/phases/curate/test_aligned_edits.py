@@ -14,7 +14,7 @@ import nextscale
 from nextscale.infra.sql import catalog
 from nextscale.pipelines import recipes
 from nextscale.pipelines.phases.curate.pairs import curate
-from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.tools.reports.report import write_report
 
 SIZE = (256, 256)  # This is the starter's level, so every crop is smaller than the level.
 

@@ -17,7 +17,7 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines.phases.curate import clips, pairs, web
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.explain import explain
+from nextscale.pipelines.tools.reports.explain import explain
 from tests.pipelines.conftest import this_process
 
 DETECTOR = {"use": f"{__name__}:detect", "columns": {"unsafe": "float32"}}

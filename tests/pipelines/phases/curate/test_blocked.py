@@ -22,13 +22,13 @@ from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.tables.records import runs_of
 from nextscale.operators.web import http_images
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.contact_sheets import Choice, previews
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import check, run
-from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
-from nextscale.pipelines.workspace.retry import retry_failed
+from nextscale.pipelines.tools.export.export import export_dataset
+from nextscale.pipelines.tools.reports.contact_sheets import Choice, previews
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
+from nextscale.pipelines.tools.workspace.retry import retry_failed
 from tests.misbehaving_server import Server, misbehaving_server
 from tests.operators.image.test_blocklist import pdq_of
 from tests.pipelines.conftest import this_process

@@ -9,7 +9,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.pipelines.phases.curate import images
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
-from nextscale.pipelines.workspace.init import create_recipe
+from nextscale.pipelines.tools.workspace.init import create_recipe
 from tests.operators.image.test_blurred_boxes import BOX, portrait
 
 

@@ -29,10 +29,10 @@ from nextscale.pipelines.phases.curate.images import caption_phase, check_rules,
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import check
-from nextscale.pipelines.workspace.forget.forget import forget
-from nextscale.pipelines.workspace.forget.removal import select_samples
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.workspace.forget.forget import forget
+from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 
 TableAction = Callable[[Storage, Phase], TableRecord]
 SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"

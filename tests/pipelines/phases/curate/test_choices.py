@@ -14,8 +14,8 @@ from PIL import Image
 import nextscale
 from nextscale.infra.schema import DOCUMENTS, TEXT_CHOICES
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.row_inputs import content_digests
+from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tests.chat_server import chat_server, completion
 from nextscale.tokenize_offline import codes, text
 

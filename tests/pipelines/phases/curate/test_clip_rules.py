@@ -8,7 +8,7 @@ import pytest
 from PIL import ImageFilter, ImageOps
 
 import nextscale
-from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.tools.commands.cli import main
 from tests.operators.video.camera_shots import add_logo, add_text, open_scene, pan
 
 pytestmark = pytest.mark.integration

@@ -16,11 +16,11 @@ import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.examples.demo.model import export_model
 from nextscale.infra import config
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.contact_sheets import Choice, previews
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.reports.contact_sheets import Choice, previews
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.pipelines.as_large import check_as_large

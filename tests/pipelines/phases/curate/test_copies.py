@@ -12,8 +12,8 @@ from skimage import data
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.run import check
+from nextscale.pipelines.tools.commands.cli import main
 from tests.image_copies import draw_chart, draw_shirt, random_crop, scale
 from tests.pipelines.phases.curate.test_missing_captions import texts_of
 

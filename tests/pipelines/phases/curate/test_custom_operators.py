@@ -14,9 +14,9 @@ import ray
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.tools.commands.cli import main
 
 MODULE = '''
 import time

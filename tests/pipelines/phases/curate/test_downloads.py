@@ -25,8 +25,8 @@ from nextscale.pipelines.phases.curate import images, web
 from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check
-from nextscale.pipelines.workspace.forget.forget import forget
-from nextscale.pipelines.workspace.forget.removal import select_samples
+from nextscale.pipelines.tools.workspace.forget.forget import forget
+from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.misbehaving_server import Server, misbehaving_server
 
 DOWNLOADS = {"operator": {"allow_private": True, "retries": 0, "timeout_s": 30}}

@@ -15,12 +15,12 @@ from PIL import Image, ImageDraw, ImageOps
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.web import http_images
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.pairs import curate
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check, pack_table
+from nextscale.pipelines.tools.commands.cli import main
 from tests.misbehaving_server import Server, misbehaving_server
 
 Edit = Callable[[Image.Image], Image.Image]

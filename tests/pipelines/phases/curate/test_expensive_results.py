@@ -13,12 +13,12 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.clarity import Clarity
 from nextscale.pipelines import run as command
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
 from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import compare_recipe, outdated_tables
+from nextscale.pipelines.tools.commands.cli import main
 
 ENDPOINT = {"base_url": "http://localhost:1/v1", "model": "m"}
 CAPTIONS = ENDPOINT | {"engine": "openai"}

@@ -12,11 +12,11 @@ from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.workspace import caption_count, init
+from nextscale.pipelines.tools.export.export import export_dataset
+from nextscale.pipelines.tools.workspace import caption_count, init
 from nextscale.tests.chat_server import chat_server, completion
 
 GIVEN = "ohwx cat"

@@ -11,10 +11,10 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, curate, pipeline_of
+from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 from tests.operators.conftest import model, save_clip
 

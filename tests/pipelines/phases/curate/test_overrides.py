@@ -14,11 +14,11 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import sample_id
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.tables.records import load_record, runs_of
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.summary import counts
-from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
 from tests.chat_server import chat_server, completion
-from tests.pipelines.workspace.forget.test_places import MODALITIES, add_image, write_recipe
+from tests.pipelines.tools.workspace.forget.test_places import MODALITIES, add_image, write_recipe
 from tests.scenes import query
 
 KEPT = ("kept", None)

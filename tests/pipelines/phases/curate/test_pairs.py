@@ -18,9 +18,9 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.pairs import curate
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import check, pack_table
-from nextscale.pipelines.workspace.estimate.sample import sample_sources
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from tests.pipelines.as_large import check_as_large
 
 SIZES = {"wide": (640, 480), "tiny": (64, 48)}

@@ -18,8 +18,8 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.operators.image.borders import border_scores
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.run import check
+from nextscale.pipelines.tools.commands.cli import main
 
 COPY = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
 NO_MODELS = {"scores": [{"name": "files", "operators": ["perceptual_hash", "clarity"]}]}

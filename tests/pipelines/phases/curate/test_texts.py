@@ -23,9 +23,9 @@ from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
-from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.reports.stats import stats_lines
 from nextscale.pipelines.run import check, compare_recipe
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.reports.stats import stats_lines
 from nextscale.tokenize_offline import text
 from tests.pipelines.conftest import this_process
 

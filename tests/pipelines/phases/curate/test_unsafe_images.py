@@ -13,8 +13,8 @@ from nextscale.infra.networks.hub import Checkpoint
 from nextscale.operators.web import http_images
 from nextscale.pipelines.run import pipeline_of
 from nextscale.pipelines.sources.source import all_modalities
-from nextscale.pipelines.workspace import init
-from nextscale.pipelines.workspace.starter import StarterOptions, render_starter
+from nextscale.pipelines.tools.workspace import init
+from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
 from tests.conftest import published
 from tests.misbehaving_server import misbehaving_server
 

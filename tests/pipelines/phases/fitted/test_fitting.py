@@ -12,11 +12,11 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.curate import inputs
 from nextscale.pipelines.phases.fitted.fit_filter import cross_validate, group_copies
 from nextscale.pipelines.phases.fitted.labels import save_labels
-from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.reports.report import write_report
 from tests.pipelines.as_large import check_as_large
 from tests.scenes import EMBEDDINGS, add_photos, add_shapes, curate_scenes, query
 

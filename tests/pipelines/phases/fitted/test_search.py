@@ -14,9 +14,9 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.commands.cli import main
-from nextscale.pipelines.reports.search import index, search
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.reports.search import index, search
 from tests.scenes import add_photos, add_shapes, curate_scenes, query
 
 

@@ -19,7 +19,6 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
@@ -27,7 +26,8 @@ from nextscale.pipelines.phases.train.train import train_packs
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.workspace.verify.verify import find_errors
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.workspace.verify.verify import find_errors
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.trainer.intact import identify_shards
 from tests.schedules import first_scales

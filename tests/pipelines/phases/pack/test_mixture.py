@@ -21,15 +21,15 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.mix import mix
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture
-from nextscale.pipelines.reports.sections import pack_section
-from nextscale.pipelines.reports.simulate.lengths import read_packs
-from nextscale.pipelines.workspace.verify.verify import find_errors
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.reports.sections import pack_section
+from nextscale.pipelines.tools.reports.simulate.lengths import read_packs
+from nextscale.pipelines.tools.workspace.verify.verify import find_errors
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from tests.pipelines.conftest import stored_mixture
 from tests.schedules import first_scales

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from nextscale.packing.packs import open_packs
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.tools.commands.cli import main
 
 PACKS = Path("ws/packs/news-256")
 

@@ -16,8 +16,8 @@ from nextscale.pipelines.phases.summary.crops import strong_crops
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import pipeline_of
+from nextscale.pipelines.tools.reports.report import write_report
 from tests.pipelines.conftest import this_process
 
 

@@ -21,10 +21,10 @@ from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.reports.stats import dataset_stats
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.reports.stats import dataset_stats
+from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from tests.scenes import query
 
 pytestmark = pytest.mark.xdist_group("footage")

@@ -26,7 +26,7 @@ from nextscale.pipelines.phases.summary.funnel import (
     topics,
 )
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
-from nextscale.pipelines.reports.stats import stats_lines
+from nextscale.pipelines.tools.reports.stats import stats_lines
 
 
 def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> None:

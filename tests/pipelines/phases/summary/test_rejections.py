@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.commands.options import NOTHING_KEPT, exit_status
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate, log_kept_samples
+from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
 
 
 def keep(condition: str) -> Decide:

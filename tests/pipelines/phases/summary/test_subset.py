@@ -19,12 +19,12 @@ from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.phases.summary.subset import open_subset, save_summary, stored_subsets
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
-from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.reports.stats import dataset_stats
 from nextscale.pipelines.run import curate, run
-from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
-from nextscale.pipelines.workspace.gc import collect_garbage
+from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.pipelines.tools.reports.stats import dataset_stats
+from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
+from nextscale.pipelines.tools.workspace.gc import collect_garbage
 
 pytestmark = pytest.mark.integration
 

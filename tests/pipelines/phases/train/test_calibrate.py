@@ -11,8 +11,8 @@ from nextscale.infra.sequence.segments import count
 from nextscale.packing.calibration import read_calibration
 from nextscale.packing.cost import Coefficients, cost, flop_coefficients
 from nextscale.packing.packs import PackMetadata, open_packs
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.train.calibrate import calibrate, cut_pieces, read_config
+from nextscale.pipelines.tools.commands.cli import main
 from nextscale.trainer.model import Decoder
 from tests.pipelines.phases.train.conftest import write_packs
 from tests.trainer.conftest import write_latent_codebook

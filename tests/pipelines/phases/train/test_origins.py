@@ -23,7 +23,7 @@ def folder(tmp_path, monkeypatch):
 
 def in_process(*arguments):
     """Run a command in another process, because DeepSpeed changes global state."""
-    code = "from nextscale.pipelines.commands.cli import main; os.chdir(sys.argv[1])\n"
+    code = "from nextscale.pipelines.tools.commands.cli import main; os.chdir(sys.argv[1])\n"
     return run_code(f"{code}sys.exit(main(sys.argv[2:]))", Path.cwd(), *arguments)
 
 

@@ -14,13 +14,13 @@ from nextscale.infra.tables.versions import remove_expired, save_keep_days
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import open_packs
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.pack.purge_packs import pack_folders, purge_packs, unfinished_files
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.train.train import train_config, train_packs
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.workspace.forget.documents import find_documents
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.workspace.forget.documents import find_documents
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.pinned_packs import pin_or_warn, refuse_replaced_packs
 from nextscale.trainer.train import train

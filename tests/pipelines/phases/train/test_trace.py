@@ -24,12 +24,15 @@ from nextscale.packing.packs import open_packs
 from nextscale.packing.reader import PackStream
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.pack.purge_packs import pack_folders, purge_packs
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
-from nextscale.pipelines.workspace.forget.documents import find_documents
-from nextscale.pipelines.workspace.forget.purge_traces import describe_trained_runs, purge_traces
+from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.workspace.forget.documents import find_documents
+from nextscale.pipelines.tools.workspace.forget.purge_traces import (
+    describe_trained_runs,
+    purge_traces,
+)
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pinned_packs import pin_or_warn

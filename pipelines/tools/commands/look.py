@@ -1,0 +1,309 @@
+"""The commands that show a dataset, and do not change its tables."""
+
+import pkgutil
+import sys
+from pathlib import Path
+from typing import Annotated, Literal
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.global_settings import without_garbage_collection
+from nextscale.pipelines.tools.commands.options import (
+    TOKENIZER_HELP,
+    Overrides,
+    RecipeFile,
+    Workspace,
+    argument,
+    load,
+    option,
+    output,
+    print_lines,
+    print_next,
+)
+
+COMPARE_TOKENIZERS = "nextscale.lab.evaluate.compare_tokenizers:compare_tokenizers"
+
+RowFormat = Literal["table", "csv", "json", "markdown", "parquet"]
+Exact = Annotated[
+    bool,
+    option(
+        "Read all rows of a large dataset, instead of estimating from a random subset.", "--exact"
+    ),
+]
+
+
+def stats(
+    recipe: RecipeFile,
+    overrides: Overrides = None,
+    what_if: Annotated[
+        list[str] | None,
+        option(
+            "Preview how a rule change would affect the kept samples. 'NAME: condition' replaces "
+            "the rule NAME, and 'NAME:' removes it. 'clarity > 0.5' or 'top 0.3 by clarity' adds "
+            "a rule. Can be repeated.",
+            metavar="RULE",
+        ),
+    ] = None,
+    exact: Exact = False,
+) -> None:
+    """Show what each rule rejects, and the distributions of scores."""
+    from nextscale.pipelines.tools.reports.stats import dataset_stats
+
+    print(dataset_stats(load(recipe, overrides), what_if or (), exact))
+    print_next("report", recipe, overrides=overrides)
+
+
+def report(
+    recipe: RecipeFile,
+    overrides: Overrides = None,
+    output: Annotated[
+        str | None, output("The HTML file to write (default: in the workspace).")
+    ] = None,
+    exact: Exact = False,
+    codes: Annotated[
+        bool,
+        option(
+            "Only show how the tokenizer reconstructs images, scale by scale, with statistics of "
+            "the codes.",
+            "--codes",
+        ),
+    ] = False,
+    id: Annotated[
+        list[str] | None,
+        option(
+            "Reconstruct the document or sample whose id starts with this text. Can be repeated."
+        ),
+    ] = None,
+    images: Annotated[
+        int | None,
+        option("Number of images to reconstruct from their codes, from 1 to 200 (default: 12)."),
+    ] = None,
+    seed: Annotated[int, option("Seed for choosing the images to reconstruct.")] = 0,
+    noise_variant: Annotated[
+        int,
+        option(
+            "If the images were tokenized several times with different noise, the number of the "
+            "variant to reconstruct."
+        ),
+    ] = 0,
+    decoder: Annotated[
+        str | None,
+        option(
+            "Also show the reconstructions by the trained diffusion decoder in this folder.",
+            metavar="FOLDER",
+        ),
+    ] = None,
+    compare: Annotated[
+        list[str] | None,
+        option(
+            f"Compare the recipe's tokenizer with another one: {TOKENIZER_HELP}. Can be repeated.",
+            metavar="TOKENIZER",
+        ),
+    ] = None,
+) -> None:
+    """Write an HTML page with funnel, thresholds and reconstructions.
+
+    The funnel shows how many samples each rule rejects. All options that are listed after --codes
+    imply --codes.
+    """
+    dataset = load(recipe, overrides)
+    num_images = 12 if images is None else images
+    if compare:
+        from nextscale.pipelines.tools.reports.inspect.codes import check_options
+        from nextscale.tokenize_offline.protocol import parse_tokenizer
+
+        others = [parse_tokenizer(value, "--compare") for value in compare]
+        if decoder:
+            raise ConfigError("--decoder and --compare are both set: remove one")
+        page = check_options(dataset, num_images, output)
+        compare_tokenizers = pkgutil.resolve_name(COMPARE_TOKENIZERS)
+        print_lines(compare_tokenizers(dataset, others, id or (), num_images, seed, page))
+    elif codes or id or images is not None or seed or noise_variant or decoder:
+        from nextscale.pipelines.tools.reports.inspect.codes import inspect_codes
+
+        print_lines(
+            inspect_codes(dataset, id or (), num_images, seed, noise_variant, output, decoder or "")
+        )
+    else:
+        from nextscale.pipelines.tools.reports.report import write_report
+
+        print(write_report(dataset, output, exact))
+        print_next("explore", recipe, overrides=overrides)
+
+
+def explore(
+    recipe: RecipeFile,
+    overrides: Overrides = None,
+    where: Annotated[
+        str | None,
+        option("SQL condition that filters the samples when the page opens.", metavar="SQL"),
+    ] = None,
+    order: Annotated[
+        str | None,
+        option(
+            "SQL expression by which samples are sorted, in ascending order (default: random "
+            "order).",
+            metavar="SQL",
+        ),
+    ] = None,
+    mark: Annotated[str, option("Name of the label that you give to samples on the page.")] = "bad",
+    unmarked: Annotated[
+        bool,
+        option(
+            "Hide the samples that have already been labelled under the name given by --mark.",
+            "--unmarked",
+        ),
+    ] = False,
+    port: Annotated[
+        int, option("Port of the local web server. With 0, a free port is chosen.")
+    ] = 0,
+    exact: Exact = False,
+) -> None:
+    """Filter, search and label samples on a local web page."""
+    from nextscale.pipelines.tools.reports.explore.server import serve_dataset
+
+    serve_dataset(load(recipe, overrides), where or "", order or "", mark, unmarked, port, exact)
+
+
+def search(
+    recipe: RecipeFile,
+    query: Annotated[
+        str, argument("A description of the images to find, or an image file with --image.")
+    ],
+    overrides: Overrides = None,
+    image: Annotated[
+        bool,
+        option("Treat the query as the path of an image, and find similar samples.", "--image"),
+    ] = False,
+    where: Annotated[
+        str | None,
+        option("SQL condition that results must meet, such as `status = 'kept'`.", metavar="SQL"),
+    ] = None,
+    limit: Annotated[int, option("Maximum number of search results.")] = 20,
+    exact: Annotated[
+        bool,
+        option(
+            "Compare the query with all embeddings, instead of using an approximate index.",
+            "--exact",
+        ),
+    ] = False,
+) -> None:
+    """Find samples by a text or an image."""
+    from nextscale.pipelines.tools.reports.search.search import match_lines, search
+
+    if not query:
+        raise ConfigError('search for either a text or an image: "a red bus", or --image FILE')
+    dataset = load(recipe, overrides)
+    matches = search(dataset, Path(query) if image else query, where or "", limit, exact)
+    print_lines(match_lines(matches))
+    if len(matches):
+        print_next("explain", recipe, matches["sample_id"][0].as_py()[:8])
+
+
+def sql(
+    recipe: RecipeFile,
+    query: Annotated[
+        str, argument("The SQL query, such as `SELECT status, count(*) FROM results GROUP BY 1`.")
+    ],
+    workspace: Workspace = None,
+    as_of: Annotated[
+        str | None,
+        option(
+            "Query the tables as they were at a local time such as 2026-12-20T08:00, at the start "
+            "of a date, or 1d or 12h ago. The recipe's `keep_versions_days` limits how far back "
+            "this works.",
+            metavar="TIME",
+        ),
+    ] = None,
+    table: Annotated[
+        list[str] | None,
+        option(
+            "Make your own CSV, JSON or Parquet file available to the query as a table. Can be "
+            "repeated.",
+            metavar="[NAME=]FILE",
+        ),
+    ] = None,
+    output: Annotated[
+        str | None, output("Write the query's result to this file instead of printing it.")
+    ] = None,
+    format: Annotated[
+        RowFormat | None,
+        option(
+            "Format of the result, where json means one object per line (default: from the "
+            "extension of --output, or else table)."
+        ),
+    ] = None,
+) -> None:
+    """Run a DuckDB query over all tables of a workspace."""
+    from nextscale.pipelines.recipes.locate import open_workspace
+    from nextscale.pipelines.tools.reports.sql import run_query
+
+    run_query(open_workspace(workspace or recipe), query, output, format, as_of, table or ())
+    if output:
+        print(f"The rows are in {output}", file=sys.stderr)
+
+
+def explain(
+    recipe: RecipeFile,
+    sample: Annotated[
+        str, argument("The sample to show: its sample_id, a prefix of the id, or its file name.")
+    ],
+    workspace: Workspace = None,
+) -> None:
+    """Show one sample in all tables that it passes through."""
+    from nextscale.pipelines.recipes.locate import open_workspace
+    from nextscale.pipelines.tools.reports.explain import explain
+
+    print_lines(list(explain(open_workspace(workspace or recipe), sample)))
+
+
+def status(
+    recipe: RecipeFile,
+    overrides: Overrides = None,
+    watch: Annotated[
+        bool,
+        option(
+            "Follow the progress of an active run, even if it is on another machine.", "--watch"
+        ),
+    ] = False,
+    runs: Annotated[
+        bool, option("List past runs: who computed each table, and what it cost.", "--runs")
+    ] = False,
+) -> None:
+    """Draw the job, with each table's state, rows and time."""
+    with without_garbage_collection():  # Imports take most of this command's time.
+        from nextscale.infra.tables.leases import list_leases
+        from nextscale.pipelines.tools.workspace.status import (
+            activity_lines,
+            graph_lines,
+            run_lines,
+            status,
+        )
+
+        dataset = load(recipe, overrides)
+    if runs:
+        print_lines(run_lines(dataset.storage, dataset.dataset))
+        return
+    print_lines(activity_lines(dataset.storage, watch))
+    states = status(dataset)
+    print_lines(graph_lines(dataset.storage, states))
+    unfinished = [state.table for state in states if state.state != "done"]
+    if unfinished and list_leases(dataset.storage):  # A run may also be between two tables.
+        print_next("status", recipe, "--watch", overrides=overrides)
+        return
+
+    # Suggest the command that computes the first unfinished table.
+    if unfinished:
+        kind = unfinished[0].partition("/")[0]
+        command_by_kind = {
+            "features": "pack" if dataset.pack else "run",
+            "tokens": "pack" if dataset.pack else "run",
+            "packs": "pack",
+            "train": "train",
+        }
+        next_command = command_by_kind.get(kind, "curate")
+    else:
+        next_command = "report"
+    print_next(next_command, recipe, overrides=overrides)
+
+
+COMMANDS = (stats, report, explore, search, sql, explain, status)

@@ -1,0 +1,195 @@
+"""The shards of an export: one for each part of the documents, with a list of its samples.
+
+    data/000003.tar                   or data/304x208/000003.tar, or a folder of images
+    train/000003_<id>.jpg             in the format `folder`, where all shards share the folders
+    train/cat.jpg                     the same, with the original name (see `file_names`)
+    _shards/000003-<hash>.parquet     an `ExportedRow` for each row; written last
+
+The hash covers everything that the shard is made from, so only changed shards are written again.
+"""
+
+import math
+import re
+from collections.abc import Collection, Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.errors import ConfigError, StorageError
+from nextscale.infra.schema import digest
+from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
+from nextscale.pipelines.sources.formats.file_types import IMAGES
+from nextscale.pipelines.tools.export.examples import ExportJob, Inputs, Settings, read_examples
+from nextscale.pipelines.tools.export.file_names import LISTS, load_id_paths
+from nextscale.pipelines.tools.export.formats import WRITERS, ExportedRow, Shard
+
+EXPORTS = "exports"
+MARKER = "_export.json"  # It identifies a folder as our export, and is written first and last.
+_ELSEWHERE = f"{EXPORTS}/_elsewhere"  # It has a note for each export that was given an `output`.
+
+# Files that match none of the patterns below belong to the user, such as a trainer's latents.
+_IMAGE = "|".join(sorted(IMAGES))
+_SIZED = r"(?:data|validation)/(?:\d+x\d+/)?"
+_SHARD = re.compile(
+    rf"{_SIZED}(\d{{6,}})(?:\.tar|\.parquet|/metadata\.(?:jsonl|parquet)"
+    rf"|/[0-9a-f]{{32}}\.(?:{_IMAGE}))"
+    r"|(?:train|validation)(?:_control_\d+)?/(\d{6,})_[0-9a-f]{32}(?:_\d+)?"
+    rf"\.(?:{_IMAGE}|mp4|txt|json)"
+)
+_SUMMARY = re.compile(
+    rf"{_SIZED}sizes\.json|(validation/)?\d\.\d{{3}}_\d+\.jsonl|(train|validation)\.jsonl"
+    r"|dataset_info\.json|README\.md"
+)
+_ENTRIES = pa.schema(
+    [
+        (name, pa.list_(pa.string()) if name == "files" else pa.string())
+        for name in ExportedRow._fields
+    ]
+)
+
+
+def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> int:
+    """Write each job's shard and then the list of its rows. Return the number of shards.
+
+    Raises StorageError if a source file can no longer be read.
+    """
+    may_lack_captions = getattr(inputs.phase.operators[0], "allow_no_text", False)
+    may_have_null_columns = may_lack_captions or bool(inputs.settings.scores)
+    for job in jobs:
+        shard = Shard(
+            export, inputs.settings, inputs.schema, job.number, may_have_null_columns, job.names
+        )
+        write_shard = WRITERS[inputs.settings.format]
+        entries = write_shard(shard, read_examples(inputs, job))
+        listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
+        export.write_rows(f"{LISTS}/{job.list_name}", listed)
+    return len(jobs)
+
+
+def is_export_file(path: str) -> bool:
+    """Return whether nextscale wrote a file in an export's folder, judging by its name."""
+    is_record = path == MARKER or path.startswith(f"{LISTS}/")
+    return is_record or bool(
+        _SHARD.fullmatch(path) or _SUMMARY.fullmatch(path) or TEMPORARY.search(path)
+    )
+
+
+def shard_of_file(path: str) -> str | None:
+    """Return the padded number of the shard that a file belongs to, or None for other files."""
+    match = _SHARD.fullmatch(path)
+    # The number is in group 2 for the format `folder`, and in group 1 for all other formats.
+    return (match[1] or match[2]) if match else None
+
+
+def shard_of_list(path: str) -> str:
+    """Return the zero-padded shard number in a list's path, as in ``000003-<hash>.parquet``."""
+    file_name = path.rpartition("/")[2]
+    return file_name.partition("-")[0]
+
+
+def incomplete_shards(
+    export: Storage, settings: Settings, list_names: Collection[str]
+) -> dict[str, str]:
+    """Find the finished shards of an export that have lost files since they were written.
+
+    Each finished shard has a list, a Parquet file that names its rows and their files. The result
+    maps the name of each affected list in ``list_names`` to one missing file.
+    """
+    existing = {path for path, _, _ in export.find()}
+    incomplete = {}
+    for name in list_names:
+        if f"{LISTS}/{name}" not in existing:
+            continue
+        files = export.read_table(f"{LISTS}/{name}", ["files"])["files"]
+        expected = set(pc.list_flatten(files).to_pylist())
+        if settings.format == "webdataset" and not settings.by_size:
+            expected.add(f"data/{shard_of_list(name)}.tar")  # It also exists without any rows.
+        missing = expected - existing
+        if missing:
+            incomplete[name] = min(missing)
+    return incomplete
+
+
+def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
+    """Return the files to delete from an export, so that only the given shards remain.
+
+    ``list_names`` identifies them by their lists, the Parquet files that name each shard's rows.
+    Summaries and temporary files are always returned, and the user's files never. Delete in the
+    returned order, which starts with the lists, because a shard with a list counts as complete.
+    """
+    names = export.names(LISTS)
+    files = [f"{LISTS}/{name}" for name in names if name not in list_names]
+    kept_shards = {shard_of_list(name) for name in names if name in list_names}
+    to_id_path = load_id_paths(export)
+    for path, _, _ in export.find():
+        shard = shard_of_file(to_id_path(path))
+        is_other_shard = shard is not None and shard not in kept_shards
+        if is_other_shard or _SUMMARY.fullmatch(path) or TEMPORARY.search(path):
+            files.append(path)
+    return files
+
+
+def edited_files(export: Storage) -> list[str]:
+    """Return the exported files that someone has modified since nextscale wrote them.
+
+    A shard's last written file is the list of its rows, so any newer file of the shard was edited.
+    Likewise, summaries such as README.md are compared with `MARKER`, the export's last file. A
+    takedown rewrites the lists, so it first records the edited files in `MARKER`.
+    """
+    if not export.exists(MARKER):
+        return []
+    marker = export.read_json(MARKER)
+    known_edits = set(marker.get("edited", ()))
+    modified_s = {path: unix_s for path, _, unix_s in export.ages()}
+    shard_finished_s = {
+        shard_of_list(name): modified_s[f"{LISTS}/{name}"] for name in export.names(LISTS)
+    }
+    export_finished_s = modified_s[MARKER] if marker.get("is_complete") else math.inf
+    to_id_path = load_id_paths(export)
+
+    def finished_s(path: str) -> float:
+        # Unfinished shards and unknown files get infinity, so they never count as newer.
+        if _SUMMARY.fullmatch(path):
+            return export_finished_s
+        return shard_finished_s.get(shard_of_file(to_id_path(path)) or "", math.inf)
+
+    return [
+        path for path in modified_s if path in known_edits or modified_s[path] > finished_s(path)
+    ]
+
+
+def remember_export(storage: Storage, export: Storage) -> None:
+    """Record an export's location in the workspace, so that a takedown finds it."""
+    storage.write_json(f"{_ELSEWHERE}/{digest(export.root)}.json", {"path": export.root})
+
+
+def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
+    """Map each export that was written to a custom folder to whether it still exists.
+
+    Raises StorageError if a store cannot be checked, because its export may still contain samples.
+    """
+    exports = {}
+    for name in storage.names(_ELSEWHERE):
+        pointer_file = f"{_ELSEWHERE}/{name}"
+        export = Storage(storage.read_json(pointer_file)["path"])
+        errors: tuple[type[Exception], ...] = (ConfigError, *client_errors(export.root))
+        try:
+            exports[export] = export.exists(MARKER)
+        except errors as error:
+            raise StorageError(
+                f"cannot look at the export in {export.root} ({error}). If it does not exist any "
+                f"more, delete {storage.path(pointer_file)}"
+            ) from None
+    return exports
+
+
+def list_exports(storage: Storage) -> list[Storage]:
+    """Return the existing exports of a workspace. Raises the errors of `exports_elsewhere`."""
+    inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
+    outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
+    return [export for export in dict.fromkeys((*inside, *outside)) if export.exists(MARKER)]
+
+
+def list_shard_lists(export: Storage) -> list[str]:
+    """Return the files that list the rows of an export's finished shards."""
+    return [f"{LISTS}/{name}" for name in export.names(LISTS) if name.endswith(".parquet")]

@@ -1,0 +1,94 @@
+"""Extend a takedown from the requested samples to their content, and to all samples that have it.
+
+The view `contents` says what a sample contains, in the same way for all modalities. A sample that
+contains a whole requested sample is an *identical* copy, such as a conversation about a requested
+photograph. A sample that only has one file of it is *related*, such as a page with the same logo.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from nextscale.infra.schema import CONTENT_HASHES, Content
+from nextscale.infra.sql.queries import quote, scan_files
+from nextscale.infra.tables.names import Tables
+from nextscale.pipelines.tools.workspace.forget.stored import Stored
+
+_FIND_CONTENTS = """
+    SELECT DISTINCT sample_id, content_hash, start_s, end_s, is_whole, is_current, is_read
+    FROM stored_contents WHERE sample_id IN (FROM ids)
+"""
+_FIND_HOLDERS = """
+    SELECT DISTINCT sample_id, wanted.number, is_whole, is_current, is_read
+    FROM stored_contents AS held JOIN wanted USING (content_hash)
+    WHERE coalesce(held.start_s, 0) < coalesce(wanted.end_s, 'inf')
+        AND coalesce(wanted.start_s, 0) < coalesce(held.end_s, 'inf')
+"""
+
+
+class Holding(NamedTuple):
+    """The fact that a sample contains some content, or has contained it."""
+
+    sample_id: str
+    content: Content
+    is_whole: bool  # Whether the content is the whole sample, and not one of its files.
+    is_current: bool
+    is_read: bool  # Whether the hash was computed when the sample was read, and not before.
+
+
+def find_contents(stored: Stored, ids: Iterable[str]) -> dict[str, list[Holding]]:
+    """Return all that the samples with these ids contain or have contained, by id."""
+    holdings: dict[str, list[Holding]] = {}
+    for id_, *content, is_whole, is_current, is_read in stored.select_rows(_FIND_CONTENTS, ids=ids):
+        holding = Holding(id_, Content(*content), is_whole, is_current, is_read)
+        holdings.setdefault(id_, []).append(holding)
+    return holdings
+
+
+def present_contents(holdings: list[Holding]) -> list[Holding]:
+    """Return what one sample contains now, or all that it has contained if that is unknown."""
+    if not any(holding.is_current and holding.is_read for holding in holdings):
+        return holdings
+    return [holding for holding in holdings if holding.is_current]
+
+
+def replaced_contents(holdings: list[Holding]) -> list[Holding]:
+    """Return what one sample contained before its files were replaced."""
+    present = {holding.content for holding in present_contents(holdings)}
+    return [holding for holding in holdings if holding.content not in present]
+
+
+def find_holders(stored: Stored, contents: Iterable[Content]) -> list[Holding]:
+    """Return which samples contain or have contained these contents. Clips only need to overlap."""
+    wanted = list(set(contents))
+    table = pa.Table.from_struct_array(pa.array(wanted, CONTENT_HASHES.type.value_type))
+    numbers = pa.array(range(len(wanted)), pa.int64())
+    stored.con.register("wanted", table.append_column("number", numbers))
+    return [
+        Holding(id_, wanted[number], is_whole, is_current, is_read)
+        for id_, number, is_whole, is_current, is_read in stored.select_rows(_FIND_HOLDERS)
+    ]
+
+
+def find_near_duplicates(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
+    """Return the ids of other samples that deduplication has grouped with these."""
+    views = "SELECT view_name FROM duckdb_views() WHERE starts_with(view_name, 'duplicates_')"
+    members: set[str] = set()
+    for view in map(quote, stored.select(views)):
+        groups = f"SELECT dataset, duplicate_group FROM {view} WHERE sample_id IN (FROM ids)"
+        sql = f"SELECT sample_id FROM {view} SEMI JOIN ({groups}) USING (dataset, duplicate_group)"
+        members |= stored.select(sql, ids=ids)
+    return frozenset(members - ids)
+
+
+def find_heirs(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
+    """Return the ids of the images that have ever inherited a caption from these samples."""
+    heirs: set[str] = set()
+    for paths, _ in (*stored.current, *stored.earlier):
+        if Tables.INHERITED_CAPTIONS.includes(paths[0]):
+            rows = scan_files(stored.storage, paths)
+            donors = f"SELECT sample_id, unnest(inherited_from) AS donor FROM {rows}"
+            sql = f"SELECT sample_id FROM ({donors}) WHERE donor IN (FROM ids)"
+            heirs |= stored.select(sql, ids=ids)
+    return frozenset(heirs)

@@ -1,0 +1,144 @@
+"""Remove earlier versions of tables, and unfinished work of killed runs."""
+
+import shlex
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.catalog_file import write_catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases, traces
+from nextscale.infra.tables.pins import list_pins, run_name
+from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.versions import (
+    KEEP_DAYS,
+    load_keep_days,
+    remove_files,
+    unused_answers,
+    unused_files,
+    unused_media,
+    unused_summaries,
+)
+from nextscale.pipelines.recipes.built_in import is_recipe
+from nextscale.pipelines.recipes.kinds import check_kind
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.locate import open_workspace
+from nextscale.pipelines.tools.workspace.former_rows import remove_former_rows
+
+MEGABYTE = 1e6
+
+
+def collect_garbage(
+    place: str, days: float | None = None, dry_run: bool = False, release: Sequence[str] = ()
+) -> list[str]:
+    """Delete the unused files of a workspace, and return lines that report their sizes.
+
+    Args:
+        place: The workspace's folder or S3 prefix, or a recipe that uses it.
+        days: Table versions that were replaced within this many days are kept. The default is the
+            longest `keep_versions_days` of the workspace's datasets.
+        dry_run: Whether to only report what would be deleted.
+        release: The output folders of training runs that no longer need their packs. Packs that
+            were trained on are kept until all their runs are released.
+
+    Raises:
+        ConfigError: The workspace does not exist, or ``release`` names an unknown run.
+        WorkspaceBusyError: A run is using the workspace.
+    """
+    storage = open_workspace(place)
+    days = keep_days(storage, place) if days is None else days
+    if dry_run:
+        return list(_collect(storage, days, release, is_dry_run=True))
+    with leases.lock_workspace(storage):
+        return list(_collect(storage, days, release, is_dry_run=False))
+
+
+def keep_days(storage: Storage, place: str) -> float:
+    """Return the longest `keep_versions_days` among the datasets of a workspace.
+
+    Each dataset has the value from its last run. If ``place`` is a recipe, its current value is
+    used for its dataset.
+    """
+    days = load_keep_days(storage)
+    if is_recipe(place) and check_kind(place) == "dataset":
+        recipe = load_recipe(place)
+        days[recipe.dataset] = recipe.keep_versions_days
+    return max(days.values(), default=KEEP_DAYS)
+
+
+def _collect(
+    storage: Storage, days: float, release: Sequence[str], *, is_dry_run: bool
+) -> Iterator[str]:
+    """Delete unused files, unless this is a dry run, and yield report lines with their sizes.
+
+    Table versions that were replaced within the last ``days`` are kept. So are packs with a *pin*,
+    a file which records that a training run uses them, unless ``release`` names that run.
+    """
+    tables = catalog.table_paths(storage)
+    now_s = time.time()
+    run_by_pin: dict[str, str] = {}
+    for table in tables:
+        run_by_pin.update(list_pins(storage, table))
+    released = _select_pins(storage, run_by_pin, release)
+    if released and not is_dry_run:
+        for path in released:
+            traces.remove_trace(storage, run_by_pin[path])  # A trace needs the plan of its packs.
+            storage.remove(path)
+        write_catalog(storage)
+
+    unused = {table: list(unused_files(storage, table, days, now_s, released)) for table in tables}
+    unused["media"] = list(unused_media(storage, days, now_s))
+    unused["responses"] = list(unused_answers(storage, tables, days, now_s))
+    unused["summaries"] = list(unused_summaries(storage))
+
+    total_bytes = 0
+    for table, files in unused.items():
+        size_bytes = sum(file.size_bytes for file in files)
+        total_bytes += size_bytes
+        if files:
+            yield f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB"
+        if not is_dry_run:
+            remove_files(storage, table, files)
+    if not is_dry_run:
+        remove_former_rows(storage)
+    verb = "can be removed" if is_dry_run else "removed"
+    yield f"{total_bytes / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
+
+    # Name the runs whose pins keep outdated packs from being deleted.
+    kept_pins = (
+        path for path in run_by_pin if path not in released and _is_replaced(storage, path)
+    )
+    for run in sorted({run_by_pin[path] for path in kept_pins}):
+        yield (
+            "kept: replaced packs that a run was trained on. If you will not resume it, "
+            f"add --release {shlex.quote(run)}"
+        )
+
+
+def _select_pins(storage: Storage, pins: Mapping[str, str], release: Sequence[str]) -> set[str]:
+    """Return the pin files that protect the packs of the training runs named in ``release``.
+
+    ``pins`` maps each pin's path to its run. Raises ConfigError if a named run has no pin.
+    """
+    selected: set[str] = set()
+    for name in release:
+        spellings = (name.rstrip("/"), run_name(storage, name))
+        paths = {path for path, run in pins.items() if run in spellings}
+        if not paths:
+            known = ", ".join(sorted(set(pins.values())))
+            advice = f"choose from {known}" if known else "remove the option"
+            raise ConfigError(f"--release {name}: {storage.root} keeps no packs for it: {advice}")
+        selected |= paths
+    return selected
+
+
+def _is_replaced(storage: Storage, pin: str) -> bool:
+    """Return whether a training run's packs are no longer all in their table's current version.
+
+    ``pin`` is the path of the JSON file that lists the run's packs, to protect them from deletion.
+    """
+    pinned = storage.read_json(pin)
+    current = load_record(storage, pinned["table"])
+    files = {part.file for part in current.parts} if current else set()
+    return any(part["file"] not in files for part in pinned["parts"])

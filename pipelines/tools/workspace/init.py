@@ -1,0 +1,500 @@
+"""``nextscale init KIND PATH``: write a commented recipe for a folder of your data.
+
+Each modality has a template, its *starter*, in ``recipes/starters``. This module examines the data
+and the installation, and chooses the `StarterOptions` with which the starter is rendered.
+"""
+
+import os
+import re
+import shlex
+from contextlib import suppress
+from dataclasses import replace
+from difflib import get_close_matches
+from pathlib import Path
+from typing import NamedTuple
+
+import yaml
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
+from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.user_errors import has_extra, require_extras
+from nextscale.operators.image.blurred_boxes import FACES
+from nextscale.pipelines.phases.curate.downloads import find_url
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.index import list_source
+from nextscale.pipelines.sources.source import Modality, Source, all_modalities, find_modality
+from nextscale.pipelines.tools.workspace.caption_count import CaptionCount, count_captions
+from nextscale.pipelines.tools.workspace.crawl import Crawl, examine_crawl
+from nextscale.pipelines.tools.workspace.key_column import suggest_key_column
+from nextscale.pipelines.tools.workspace.layouts.detect import detect_layout
+from nextscale.pipelines.tools.workspace.layouts.proof import READ_SAMPLES, prove
+from nextscale.pipelines.tools.workspace.layouts.survey import Layout, Survey
+from nextscale.pipelines.tools.workspace.server import describe_server
+from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
+
+# Starters with these sections are adapted to the captions that exist.
+CAPTIONS = "\ncaptions:"
+TRANSITIONS = "\ntransitions:"
+# The score group and the rule against unsafe images, which are comments in the starters.
+SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
+MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
+MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
+USELESS_FRACTION = 0.3  # A model rewrites about this fraction of a crawl's captions.
+# The number of clips is unknown before the videos are cut, so their size is limited too. At
+# 5 Mbit/s, this size is about 1,000 clips of 8 seconds.
+MAX_CAPTIONED_VIDEO_BYTES = 5 * 10**9
+
+
+class NewRecipe(NamedTuple):
+    """The file that `create_recipe` has written."""
+
+    path: Path
+    notes: list[str]  # What was found in the data, and what the user has to change.
+
+
+def create_recipe(
+    media: str,
+    path: str,
+    output: str | Path | None = None,
+    *,
+    offline: bool = False,
+    captions: bool | None = None,
+    crawl: bool | None = None,
+    server: str | None = None,
+    paper: bool = False,
+) -> NewRecipe:
+    """Write a commented recipe for your data.
+
+    Args:
+        media: The modality: images, videos, texts, web, conversations or pairs.
+        path: The data's folder, file or glob pattern. It may be a URL like ``s3://bucket/photos``.
+        output: The file to write. The default is named after ``media``, such as ``images.yaml``.
+        offline: Whether to use small bundled models instead of SigLIP 2 and the tokenizer `latent`.
+        captions: Whether a small local model writes missing captions. By default, it does for
+            images if more than 5% but at most 1,000 are missing, and for up to 1,000 videos with
+            5 GB in total.
+        crawl: Whether to write the stricter rules for images from the web. By default, this is
+            done for img2dataset's files and for samples with URLs.
+        server: The address of an OpenAI-compatible server with a vision-language model. It writes
+            the missing captions of images and the texts between frames, and judges edits.
+        paper: Whether to write the paper's pipeline for images or videos, with topic resampling
+            and new texts from ``server``.
+
+    Returns:
+        The recipe's path, and notes about the data and about what to change.
+
+    Raises:
+        ConfigError: The output file exists, or ``path`` does not contain such data.
+    """
+    modality = _modality_by_plural(media, path)
+    output = Path(output or f"{media}.yaml")
+    if output.exists():
+        raise ConfigError(f"{output} exists: choose another name with --output")
+    if paper:
+        _check_paper_options(modality, server, is_offline=offline)
+    if captions and not server and (offline or not _has_captions(modality)):
+        raise ConfigError(
+            "--captions is for `init images` and `init videos` without --offline: remove an option"
+        )
+
+    if crawl and not _has_section(modality, CAPTIONS):
+        raise ConfigError(f"--crawl is for `init images`, not `init {media}`: remove it")
+
+    if server and "server" not in modality.starter.read_text(encoding="utf-8"):
+        raise ConfigError("--server is for `init images`, `videos` and `pairs`: remove it")
+    if server and captions is False:
+        raise ConfigError("--server writes captions, but --no-captions is set: remove an option")
+    server_lines, server_note = describe_server(server) if server else ((), "")
+
+    layout = detect_layout(Survey(path, modality))
+    modality = find_modality(layout.media)
+    kind = layout.settings["kind"]
+    notes = list(layout.notes)
+    if modality.plural != media:
+        notes.append(f"{path} has tables of texts with images: using `init {modality.plural}`")
+    if (captions and not server) or (modality.is_crawled and not offline):
+        require_extras("models")
+
+    count = CaptionCount()
+    origin = Crawl()
+    needs_downloads = False
+    proof = []
+    with suppress(ConfigError):  # `check` reports it below.
+        if not layout.open_line:
+            source = layout.source(path)
+            proof = prove(source)
+            needs_downloads = _has_urls(source)
+            count = count_captions(source) if _has_captions(modality) else count
+            if _has_section(modality, CAPTIONS) and (paper or crawl is not False):
+                origin = examine_crawl(source)
+
+    options = _installed_options(is_offline=offline)
+    if server:
+        options = replace(options, server=server_lines)
+        notes.append(server_note)
+        captions = True
+    if crawl or (crawl is None and origin.evidence):
+        options, crawl_notes = _adapt_to_crawl(options, origin, needs_downloads=needs_downloads)
+        notes += crawl_notes
+    elif paper:
+        notes += origin.describe_level()
+    if paper:
+        options = replace(options, is_paper=True, level=origin.level)
+    if _has_captions(modality):
+        options, caption_notes = _adapt_to_captions(
+            options, modality, count, captions=captions, is_offline=offline
+        )
+        notes += caption_notes
+    if _has_section(modality, CAPTIONS):
+        notes += _warn_of_missing_extras(is_offline=offline)
+
+    text = render_starter(modality, options)
+    text = _fill_placeholders(text, kind, path, output, default_name=media)
+    text = use_bundled_tokenizer(text) if offline else pin_models(text)
+
+    if needs_downloads:
+        section = "downloads: {}                      # Downloads the images from their URLs."
+        text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
+    if needs_downloads or modality.is_crawled:
+        text, note = enable_safety(text, is_offline=offline)
+        notes.append(note)
+    text = _add_source_settings(text, layout)
+
+    output.parent.mkdir(parents=True, exist_ok=True)
+    output.write_text(text, encoding="utf-8")
+    with suppress(ConfigError):  # `check` reports it below.
+        notes += add_key_suggestion(output)
+    notes += proof
+    notes.append(f"{output}: a recipe for {path} ({kind})")
+    if layout.open_line:
+        notes.append(f"First, change {output}: complete and uncomment `{layout.open_line}`")
+        return NewRecipe(output, notes)
+    try:
+        check(load_recipe(str(output)), with_tokens=False)
+    except ConfigError as error:
+        notes.append(f"First, change {output}: {error}")
+    return NewRecipe(output, notes)
+
+
+def _check_paper_options(modality: Modality, server: str | None, *, is_offline: bool) -> None:
+    """Raise ConfigError unless the paper's recipe can be written with these options."""
+    if not _has_captions(modality):
+        raise ConfigError("--paper is for `init images` and `init videos`: remove it")
+    if is_offline:
+        raise ConfigError("--paper needs SigLIP 2, which --offline rules out: remove an option")
+    if not server:
+        raise ConfigError(
+            "--paper needs a vision-language model for its captions: start vLLM or llama.cpp's "
+            "server, and add --server http://localhost:8000/v1"
+        )
+    require_extras("models")
+
+
+def _has_section(modality: Modality, section: str) -> bool:
+    return section in modality.starter.read_text(encoding="utf-8")
+
+
+def _has_captions(modality: Modality) -> bool:
+    """Return whether the starter of a modality has a section for captions."""
+    return _has_section(modality, CAPTIONS) or _has_section(modality, TRANSITIONS)
+
+
+def _installed_options(*, is_offline: bool) -> StarterOptions:
+    """Return options without the operators whose extras or models are not available."""
+    return StarterOptions(
+        has_models=has_extra("models"),
+        has_ocr=has_extra("ocr"),
+        has_semantic=has_extra("semantic"),
+        has_encoder=has_extra("models") and not is_offline,
+    )
+
+
+def _modality_by_plural(media: str, path: str) -> Modality:
+    """Return the modality for a name such as "images". A typo raises ConfigError with a hint."""
+    by_plural = {modality.plural: modality for modality in all_modalities()}
+    if media in by_plural:
+        return by_plural[media]
+
+    if media == "paper":
+        command = shlex.join(["nextscale", "init", "images", str(path), "--paper"])
+        raise ConfigError(f"media is 'paper': did you mean `{command} --server URL`?")
+    close_matches = get_close_matches(media, by_plural, n=1)
+    if close_matches:
+        command = shlex.join(["nextscale", "init", close_matches[0], str(path)])
+        raise ConfigError(f"media is {media!r}: did you mean `{command}`?")
+    raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
+
+
+def _fill_placeholders(text: str, kind: str, path: str, output: Path, default_name: str) -> str:
+    """Replace the words KIND, PATH, RECIPE and DATASET in a recipe template."""
+    # The dataset is named after its file, because equal names would replace each other's tables.
+    dataset = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or default_name
+    path_yaml = yaml.safe_dump(_path_from(output, path), allow_unicode=True, width=1e9)
+    values = {
+        "KIND": kind,
+        "PATH": path_yaml.partition("\n")[0],
+        "RECIPE": str(output),
+        "DATASET": dataset,
+    }
+    # The address and the model of a server may contain the same words.
+    pattern = "|".join(['(?:base_url|model): ".*"', *values])
+    return re.sub(pattern, lambda match: values.get(match[0], match[0]), text)
+
+
+def _add_source_settings(text: str, layout: Layout) -> str:
+    """Insert the settings of a layout below the ``path`` of the source in a recipe's YAML text."""
+
+    def to_yaml(value: object) -> str:
+        in_list = yaml.safe_dump(
+            [value], default_flow_style=True, allow_unicode=True, sort_keys=False, width=1e9
+        )
+        return in_list.strip()[1:-1]
+
+    lines = [
+        f"{name}: {to_yaml(value)}" for name, value in layout.settings.items() if name != "kind"
+    ]
+    if layout.open_line:
+        lines.append(f"# {layout.open_line}")
+    added = "".join(f"\n    {line}" for line in lines)
+    return re.sub(r"(?m)^    path: .*", lambda line: line[0] + added, text, count=1)
+
+
+def _adapt_to_crawl(
+    options: StarterOptions, crawl: Crawl, *, needs_downloads: bool
+) -> tuple[StarterOptions, list[str]]:
+    """Return the options and notes for images from the web."""
+    url_sql = f"metadata ->> '{crawl.url_field}'" if crawl.url_field else ""
+    if needs_downloads:
+        url_sql = "key"
+    options = replace(options, is_crawl=True, url_sql=url_sql, level=crawl.level)
+
+    note = "the recipe has the stricter rules for web crawls"
+    if crawl.evidence:
+        note = f"{crawl.evidence}, so {note}. For images that a person has chosen, use --no-crawl"
+    if not options.has_encoder:
+        note += ". Most of these rules need SigLIP 2, and are left out"
+    return options, [note, *crawl.describe_level()]
+
+
+def _adapt_to_captions(
+    options: StarterOptions,
+    modality: Modality,
+    count: CaptionCount,
+    *,
+    captions: bool | None,
+    is_offline: bool,
+) -> tuple[StarterOptions, list[str]]:
+    """Adapt an image or video recipe to the captions and face boxes found in the data.
+
+    Returns the new options and notes for the user. See `_adapt_images` for the arguments.
+    """
+    notes = []
+    has_clips = _has_section(modality, TRANSITIONS)
+    adapt = _adapt_videos if has_clips else _adapt_images
+    options, outcome = adapt(options, count, captions=captions, is_offline=is_offline)
+    if count.has_faces and not has_clips:
+        options = replace(options, blur_boxes=FACES)
+        notes.append(f"the faces in `{FACES}` are blurred: to keep them, remove `blur_boxes`")
+
+    if count.num_samples:
+        note = count.describe(modality.plural)
+        # Clips may lack a caption even if all videos have one.
+        if count.num_missing or captions or has_clips:
+            note += f": {outcome}"
+        notes.append(note)
+    judges_captions = options.is_crawl and options.has_encoder and not options.is_paper
+    if judges_captions and options.has_given_captions:
+        outcome = "are rejected. For a model to rewrite them instead, use --captions"
+        if options.has_captioner:
+            outcome = "are rewritten too"
+        notes.append(f"captions that do not describe their image {outcome}")
+    if count.errors and count.num_samples + len(count.errors) > READ_SAMPLES:
+        # `prove` has only seen the first samples.
+        notes.append(f"warning: {len(count.errors):,} more fail, such as {count.errors[-1][:300]}")
+    if count.num_usable and has_clips:
+        notes.append(
+            "only a video that is one shot passes its caption on to its clips. The clips of other "
+            "videos have no given caption, and keep the text as `video_caption` in their metadata"
+        )
+    if has_clips and not options.server:
+        notes.append(
+            "the documents will have no texts between their frames, because small models invent "
+            "them. For a larger model to write them, use --server http://localhost:8000/v1"
+        )
+    names = ", ".join(count.other_fields)
+    if names:
+        notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
+    return options, notes
+
+
+def add_key_suggestion(recipe: Path) -> list[str]:
+    """Add a ``key_column`` to a new recipe as a comment, and return the notes about it.
+
+    It stays a comment because only the first rows are checked, and a later duplicate would fail.
+    """
+    [source] = load_recipe(str(recipe)).sources
+    column = suggest_key_column(source)
+    if column is None:
+        return []
+
+    option = f"# key_column: {column}"
+    line = f"    {option:<30} # Identifies a row, instead of its URL, path or content."
+    text = recipe.read_text(encoding="utf-8")
+    text = re.sub(r"(?m)^    path: .*", rf"\g<0>\n{line}", text, count=1)
+    recipe.write_text(text, encoding="utf-8")
+    note = (
+        f"`{column}` is unique in the first rows. If it always identifies a sample, uncomment "
+        "`key_column` before the first run"
+    )
+    if "coalesce(key, '')" in text:
+        note += ". The rule `stock_agency` then has no effect, because it reads the URL in `key`"
+    return [note]
+
+
+def _path_from(recipe: Path, path: str) -> str:
+    """Make a relative path from the command line relative to the folder of the recipe's file."""
+    folder = recipe.parent.resolve()
+    is_unchanged = "://" in path or os.path.isabs(path) or folder == Path.cwd()
+    return path if is_unchanged else os.path.relpath(path, folder)
+
+
+def _adapt_images(
+    options: StarterOptions, count: CaptionCount, *, captions: bool | None, is_offline: bool
+) -> tuple[StarterOptions, str]:
+    """Choose whether images without a caption are captioned, dropped or kept.
+
+    Args:
+        options: The options that were chosen so far.
+        count: How many of the source's images have a usable caption.
+        captions: Whether a model writes the missing captions. With None, ``count`` decides.
+        is_offline: Whether the user has ruled out downloads.
+
+    Returns:
+        The new options, and a note on what happens to the images without a caption.
+    """
+    lacks_many = count.num_missing > MAX_LEFT_OUT * count.num_samples
+    if captions is None:
+        num_rewritten = USELESS_FRACTION * count.num_usable if options.is_crawl else 0
+        is_small = count.is_complete and count.num_missing + num_rewritten <= MAX_WRITTEN
+        captions = lacks_many and is_small and options.has_encoder
+    options = replace(options, has_given_captions=count.num_usable > 0 or not lacks_many)
+
+    if options.server:
+        written = "new captions for all" if options.is_paper else "the missing ones"
+        return replace(options, has_captioner=True), f"the server writes {written}"
+    if captions:
+        return replace(options, has_captioner=True), (
+            "a small local model writes the missing ones, in some seconds each on a CPU. "
+            "With --no-captions, it does not"
+        )
+
+    option = "use --captions instead of --offline" if is_offline else "use --captions"
+    if not lacks_many or (options.is_crawl and count.num_usable):
+        return options, f"the others are left out. For a model to write theirs, {option}"
+    return replace(options, allow_no_text=True), (
+        f"the others are kept without text. For a model to write theirs, {option}"
+    )
+
+
+def _warn_of_missing_extras(*, is_offline: bool) -> list[str]:
+    """Return a warning if the image recipe lacks rules because extras are not installed."""
+    # For each extra, this names the images that the recipe only rejects with it.
+    rejected = {"models": "low aesthetic scores", "ocr": "signatures"}
+    if not is_offline:
+        rejected["models"] += ", watermarks, collages, wrong captions"
+        rejected["semantic"] = "cropped copies"
+    missing = [extra for extra in rejected if not has_extra(extra)]
+    if not missing:
+        return []
+    return [
+        "warning: extras are missing, so the recipe has no rules against "
+        f"{', '.join(rejected[extra] for extra in missing)}. To add them, delete the recipe, "
+        f"and repeat `init` after: {install_command(*missing)}"
+    ]
+
+
+def _adapt_videos(
+    options: StarterOptions, count: CaptionCount, *, captions: bool | None, is_offline: bool
+) -> tuple[StarterOptions, str]:
+    """Add a captioner to the video recipe if needed. See `_adapt_images` for the arguments."""
+    if captions is None:
+        # Captioned videos count too, because a video with several shots gives uncaptioned clips.
+        has_few_videos = count.is_complete and count.num_samples <= MAX_WRITTEN
+        is_small = has_few_videos and count.size_bytes <= MAX_CAPTIONED_VIDEO_BYTES
+        captions = is_small and not is_offline
+
+    if options.server:
+        return options, "the server captions the clips that have none, and writes the transitions"
+    if captions:
+        return replace(options, has_captioner=True), (
+            "a small local model captions the clips that have none, in some seconds each on a CPU. "
+            "With --no-captions, it does not"
+        )
+    option = "use --captions instead of --offline" if is_offline else "use --captions"
+    return options, f"clips that have none are kept without text. For a model to write it, {option}"
+
+
+def use_bundled_tokenizer(text: str) -> str:
+    """Edit a recipe's YAML text so that it needs no download for its tokenizer."""
+    bundled = "tokenizer: {use: nextscale}        # This is only for demos. Train with `latent`."
+    return re.sub(r"tokenizer: \{use: latent.*", bundled, text)
+
+
+def pin_models(text: str) -> str:
+    """Pin each model in a recipe's YAML text to a commit, so that all machines load the same.
+
+    The model of a server is in quotes, and that of ``train`` in braces. They stay as they are.
+
+    Raises ConfigError if the Hugging Face Hub is not reachable.
+    """
+
+    def pin(line: re.Match[str]) -> str:
+        prefix, model = line.groups()
+        return f"{prefix}{find_checkpoint(model).identity}"
+
+    try:
+        return re.sub(r'(?m)^( +model: )([^"{\s]\S*)', pin, text)
+    except HubOfflineError:
+        raise ConfigError(
+            "Hugging Face is not reachable: try again, or add --offline to use the bundled models"
+        ) from None
+
+
+def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
+    """Uncomment the NSFW classifier and its rule in a recipe's YAML text, if the model exists.
+
+    Returns the new text and a note for the user, which is a warning if the filter stays off.
+    """
+
+    def uncomment(lines: re.Match[str]) -> str:
+        return re.sub(r"(?m)^( +)# ", r"\1", lines[0])
+
+    if is_offline:
+        problem = "--offline has no model for it"
+    elif not has_extra("models"):
+        problem = "the extra `models` is not installed"
+    else:
+        safety_lines = "".join(SAFETY.findall(text))
+        [model] = re.findall(r"# +model: (\S+)", safety_lines)
+        try:
+            # Pin the model to its current revision. This fails if it is not available.
+            text = text.replace(model, find_checkpoint(model).identity)
+        except ConfigError as error:
+            problem = str(error)
+        else:
+            text = SAFETY.sub(uncomment, text)
+            return text, (
+                f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
+            )
+    return text, (
+        "warning: no rule rejects unsafe (NSFW) images. To add it, uncomment the score group "
+        f"`safety` and the rule `unsafe`. They are off because: {problem}"
+    )
+
+
+def _has_urls(source: Source) -> bool:
+    """Return whether the images of a table have to be downloaded. Raises ConfigError."""
+    names_images = source.modality.image_names_in and not source.lists_media
+    return bool(names_images and find_url(source, list_source(source)))

@@ -1,0 +1,178 @@
+"""``nextscale status RECIPE``: the state of every table of a recipe."""
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import Any
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
+from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.progress import clock
+from nextscale.pipelines.engine.status import Comparison, State, state_of
+from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.phases.pack.held_out import held_out_table, is_empty, validation_packs
+from nextscale.pipelines.phases.train.train import train_state
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import compare_recipe, pack_table
+from nextscale.pipelines.tools.reports.job_graph import describe_time, draw_lanes, latest_runs
+from nextscale.tokenize_offline.published.weights import PublishedWeights
+
+RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
+NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # Tables without operators record no costs.
+MAX_SILENT_POLLS = 3  # A lease that stays unchanged for more polls is reported as silent.
+
+
+def activity_lines(storage: Storage, watch: bool = False) -> Iterator[str]:
+    """Yield a progress line per running table. With ``watch``, repeat until all runs have ended.
+
+    The progress comes from *leases*: lock files that a run holds and regularly rewrites. A last
+    line warns if a takedown is unfinished.
+    """
+    times_seen: Counter[Lease] = Counter()  # A live owner changes its lease at every heartbeat.
+    while True:
+        leases = list_leases(storage)
+        if not leases:
+            break
+
+        # The lease of the whole run has no progress, so it is only shown between two tables.
+        table_leases = [lease for lease in leases if lease.table != RUN]
+        for lease in table_leases or leases:
+            times_seen[lease] += 1
+            silence = ""
+            if times_seen[lease] > MAX_SILENT_POLLS:
+                silence = f" (silent for {times_seen[lease] * BEAT_S:.0f} s)"
+            yield f"running  {lease.table:<28} by {lease}{silence}. {lease.progress}".rstrip()
+        if not watch:
+            break
+        time.sleep(BEAT_S)
+
+    if storage.exists(forgotten.PENDING):
+        yield forgotten.UNFINISHED
+
+
+def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
+    """Yield the graph of a job, with each table's state, and the time of those that are done."""
+    inputs = {state.table: state.inputs for state in states}
+    for earlier, state in pairwise(states):
+        # Packs and training runs are not described until the table before them is done.
+        kind = parse_table(state.table).kind
+        if not state.inputs and kind in (Tables.TOKENS, Tables.PACKS, "train"):
+            inputs[state.table] = (earlier.table,)
+
+    lanes = dict(zip(inputs, draw_lanes(inputs), strict=True))
+    runs = latest_runs(storage, [state.table for state in states if state.state == "done"])
+    for state in states:
+        table = state.table
+        duration = f"  ({describe_time(runs[table])})" if table in runs else ""
+        yield f"{lanes[table]}{state.state:<8} {table:<28} {state.reason}{duration}"
+
+
+def run_lines(storage: Storage, dataset: str) -> Iterator[str]:
+    """Yield a text table of a dataset's past runs, with their time, cost, user and bottleneck."""
+    total: Counter[str] = Counter()
+    yield RUN_LINE("started", "time", "rows", "CPU", "GPU", "cost", "table", "by")
+    for name in storage.names("runs"):
+        run = {**NO_COSTS, **storage.read_json(f"runs/{name}")}
+        if run.get("dataset") != dataset:
+            continue
+        total.update({cost: run[cost] for cost in NO_COSTS})
+        started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started_unix_s"]))
+        duration = clock(run["duration_s"])
+        rows = f"{run.get('rows_computed', run['rows_out']):,.0f}"
+        user = f"{run['user']}@{run['host']}"
+        yield RUN_LINE(started, duration, rows, *_format_costs(run), run["table"], user)
+
+        pool = run.get("pool", {})
+        notes = [note for note in (busy_fractions(run, pool), advise(run, pool)) if note]
+        if notes:  # They are aligned with the table's name.
+            yield RUN_LINE("", "", "", "", "", "", ". ".join(notes), "").rstrip()
+    yield RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip()
+
+
+def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
+    """Format the CPU time, the GPU time and the price of a run."""
+    return clock(run["cpu_s"]), clock(run["gpu_s"]), f"{run['cost']:,.2f}"
+
+
+def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[State]:
+    """Return the state of each table. Score groups that share a pass are running together."""
+    states = []
+    leader_by_follower: dict[str, str] = {}
+    for comparison in comparisons:
+        state = state_of(storage, comparison)
+        if state.table in leader_by_follower and comparison.is_outdated:
+            reason = f"in one pass with {leader_by_follower[state.table]}"
+            state = state._replace(state="running", reason=reason)
+        elif state.state == "running" and isinstance(comparison.table, PhaseSpec):
+            followers = (follower.phase.table for follower in comparison.table.followers)
+            leader_by_follower |= dict.fromkeys(followers, state.table)
+        states.append(state)
+    return states
+
+
+def _has_other_decisions(storage: Storage, comparison: Comparison) -> bool:
+    """Return whether a run would restore earlier decisions, as after a change that was undone.
+
+    ``comparison.record`` is the stored version of a table that matches the recipe. For a table of
+    decisions, this checks whether another version is the current one.
+    """
+    table = comparison.table.table
+    if not (Tables.DECISIONS.includes(table) or Tables.CAPTION_DECISIONS.includes(table)):
+        return False
+    return comparison.record != load_record(storage, table)
+
+
+def status(recipe: Recipe) -> list[State]:
+    """Return whether each table of a recipe, and its training run, is up to date, and why not."""
+    storage = recipe.storage
+    tokens_table = Tables.TOKENS.of(recipe.tokens_name)
+    # Checking the tokens would download a published tokenizer's weights, to hash them. The check is
+    # therefore skipped if the table has no files anyway.
+    needs_download = isinstance(recipe.tokenizer, PublishedWeights)
+    skips_tokens = needs_download and not storage.names(tokens_table)
+    comparisons = compare_recipe(recipe, with_tokens=not skips_tokens)
+    states = _table_states(storage, comparisons)
+    if skips_tokens and recipe.tokenize is not None:
+        return [*states, State(tokens_table, "missing", "never computed")]
+    if recipe.tokenize is None or recipe.pack is None:
+        return states
+
+    # The packs can only be checked when all their inputs are up to date.
+    packs_name = Tables.PACKS.of(recipe.tokens_name)
+    # The last comparisons are for the token tables, one for each noise variant.
+    tokens = comparisons[-recipe.tokenize.noise_variants :]
+    outdated = [comparison for comparison in tokens if comparison.is_outdated]
+    outdated += [
+        comparison for comparison in comparisons if _has_other_decisions(storage, comparison)
+    ]
+    if outdated:
+        return [*states, State(packs_name, "waiting", f"for {outdated[0].table.table}")]
+    if recipe.hold_out:
+        held_out = held_out_table(recipe)
+        states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
+        if states[-1].state != "done":
+            return [*states, State(packs_name, "waiting", f"for {held_out.table}")]
+
+    token_records = [comparison.record for comparison in tokens if comparison.record is not None]
+    packs_spec = pack_table(recipe, *token_records)
+    packs = stored(storage, packs_spec)
+    packs_state = state_of(storage, Comparison(packs_spec, packs))
+    if packs is not None and packs_state.state == "done" and packs.metadata.get("num_outdated"):
+        kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
+        packs_state = packs_state._replace(reason=f"{packs_state.reason}, with {kept}")
+    states.append(packs_state)
+
+    if recipe.hold_out:
+        validation = validation_packs(recipe.validation_name, packs_spec)
+        record = stored(storage, validation)
+        if record is not None or not is_empty(storage, validation):
+            states.append(state_of(storage, Comparison(validation, record)))
+    if recipe.train is not None and packs is not None:
+        states.append(train_state(recipe, packs))
+    return states

@@ -1,0 +1,295 @@
+"""The page of `nextscale explore` in a real browser, and what its server refuses."""
+
+import shutil
+import threading
+import urllib.error
+import urllib.request
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+import yaml
+from playwright.sync_api import expect, sync_playwright
+
+import nextscale
+from nextscale.infra.schema import sample_id
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.tools.reports.explore.server import create_server
+from nextscale.pipelines.tools.reports.explore.views import Explorer
+from nextscale.pipelines.tools.reports.report import write_report
+from tests.clips import write_clip
+from tests.pipelines.phases.curate.test_choices import packed_texts
+from tests.pipelines.tools.workspace.forget.test_places import add_image, write_recipe
+from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
+
+pytestmark = pytest.mark.xdist_group("explore")
+
+
+@pytest.fixture(scope="module")
+def recipe(tmp_path_factory, photos):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path_factory.mktemp("explore"))
+        add_shapes(range(60))
+        add_photos(photos)
+        decide = {"rules": [{"name": "red", "keep": "caption NOT LIKE '%red %'"}]}
+        return curate_scenes(decide=decide)
+
+
+@pytest.fixture(scope="module")
+def address(recipe):
+    with serve(recipe) as address:
+        yield address
+
+
+@contextmanager
+def serve(recipe):
+    explorer = Explorer(recipe)
+    server, address = create_server(explorer)
+    assert server.socket.getsockname()[0] == "127.0.0.1"
+    threading.Thread(target=server.serve_forever).start()
+    try:
+        yield address
+    finally:
+        server.shutdown()
+        explorer.close()
+
+
+@pytest.fixture
+def page(address):
+    if (chromium := shutil.which("chromium")) is None:
+        pytest.skip("needs chromium")
+    expect.set_options(timeout=60_000)  # The default of 5 s is too short for a busy machine.
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium)
+        page = browser.new_context(permissions=["clipboard-read", "clipboard-write"]).new_page()
+        page.goto(address)
+        yield page
+        browser.close()
+
+
+def show(page, where):
+    page.fill("[name=where]", where)
+    with page.expect_navigation():
+        page.press("[name=where]", "Enter")
+
+
+def total(page):
+    return int(page.inner_text("#total"))
+
+
+@pytest.mark.integration
+def test_conditions_and_histograms_filter_the_grid(page, recipe):
+    # The dataset has 60 shapes and 9 photos, and a page shows 48 samples.
+    assert (total(page), page.locator("figure img").count()) == (69, 48)
+    show(page, "status = 'rejected' OR width > 500")
+    total_before = total(page)
+    assert page.locator("#rule").count() == 0  # A rule cannot use the status.
+
+    # A click on a histogram bar shows as many samples as the bar's title counts.
+    bar = page.locator("svg[aria-label=width] a").first
+    title = bar.locator("title").text_content()
+    bar.click()
+    # The click adds the bar's range to the condition in the URL.
+    page.wait_for_url("**AND**")
+    # The title has the form "LEFT to RIGHT: COUNTS".
+    assert (
+        total(page)
+        == sum(int(w) for w in title.partition(": ")[2].split() if w.isdigit())
+        < total_before
+    )
+
+    # The copied rule rejects exactly the shown samples.
+    show(page, "width > 500")
+    page.click("#copy")
+    expect(page.locator("#status")).to_have_text("Copied.")
+    [rule] = yaml.safe_load(page.evaluate("navigator.clipboard.readText()"))
+    assert query(recipe, f"SELECT count(*) FROM scores WHERE NOT ({rule['keep']})") == [
+        (total(page),)
+    ]
+
+
+@pytest.mark.integration
+def test_a_click_finds_similar_images_and_the_history(page):
+    # Any tile would do except the first, because the clicked image must move to the front.
+    clicked_id = page.locator("figure").nth(5).get_attribute("data-id")
+    page.locator("a.similar").nth(5).click()
+    page.wait_for_url("**like=**")
+    assert page.locator("figure").first.get_attribute("data-id") == clicked_id
+
+    # A sample's history lists its rows in the tables.
+    page.locator("a.history").first.click()
+    expect(page.locator("main")).to_contain_text("decisions/scenes")
+
+
+@pytest.mark.integration
+def test_keyboard_shortcuts_save_labels(page, recipe):
+    show(page, "key LIKE '00%'")
+    ids = [tile.get_attribute("data-id") for tile in page.locator("figure").all()]
+    # `y` answers yes and moves on, so tiles 0 and 2 get a yes. `r` answers no for the rest, and `u`
+    # removes the label of tile 2.
+    for key in ("y", "ArrowRight", "y", "r", "ArrowLeft", "u"):
+        page.keyboard.press(key)
+    expect(page.locator("#status")).to_have_text("Saved.")
+    expected = dict.fromkeys(ids[1:2] + ids[3:], False) | {ids[0]: True}
+    labels = query(recipe, "SELECT sample_id, label FROM labels WHERE property = 'bad'")
+    assert dict(labels) == expected
+
+    # The labels survive a reload.
+    page.reload()
+    assert page.locator("figure[data-label=true]").get_attribute("data-id") == ids[0]
+    page.check("[name=unlabelled]")
+    show(page, "key LIKE '00%'")
+    # Only tile 2 has no label.
+    assert total(page) == 1
+
+
+@pytest.mark.integration
+def test_captions_names_and_conditions_cannot_inject_html(page):
+    # `HOSTILE` contains an <img> tag, and is the caption of the file `<b>x&.png`.
+    show(page, f"caption = '{HOSTILE}'")
+    assert page.inner_text(".caption") == HOSTILE
+    assert page.inner_text(".key") == "<b>x&.png"
+    # The only image is the thumbnail. An injected tag would add an element, also in the history.
+    assert page.locator("img").count() == 1
+    page.click("a.history")
+    expect(page.locator("main")).to_contain_text(HOSTILE)
+    assert page.locator("img, b").count() == 1
+
+
+@pytest.mark.integration
+def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    long_caption = " ".join(f"word{number}" for number in range(200))
+    for name in "abcd":
+        add_image(name, None)
+    Path("data/c.txt").write_text(long_caption)
+    shutil.copy("data/d.png", "data/copy.png")
+
+    # The rules reject a.png, and the copy of d.png.
+    rules = [
+        {"name": "a", "keep": "key <> 'a.png'"},
+        {"name": "copy", "keep": "NOT exact_duplicate"},
+    ]
+    dataset = nextscale.open(write_recipe("image", decide={"rules": rules}))
+    dataset.curate()
+
+    def tile(name):
+        return page.locator(f"figure[data-id='{sample_id('s', f'{name}.png')}']")
+
+    new_caption = f"kept, edited {HOSTILE}"  # Typing it must not trigger the keys k, d and e.
+    with serve(dataset.recipe) as address:
+        page.goto(address)
+        tile("a").get_by_text("keep").click()
+        # Each pair is a tile and a key: b is dropped, d is dropped and restored, and c is edited.
+        for name, key in ("bd", "dd", "dd", "ce"):
+            tile(name).press(key)
+        expect(page.locator("textarea")).to_have_value(long_caption)
+        page.fill("textarea", "")
+        page.keyboard.type(new_caption)
+        page.get_by_text("Save and keep").click()
+        expect(page.locator("#status")).to_have_text("Saved.")
+        page.reload()
+        assert tile("c").locator(".caption").inner_text() == new_caption
+        assert tile("b").get_attribute("data-keep") == "false"
+
+        # The view of copies shows the copy next to its original.
+        page.check("[name=copies]")
+        show(page, "")
+        # The grid has one tile, which shows two images.
+        assert (total(page), tile("copy").locator("img").count()) == (1, 2)
+        expect(tile("copy")).to_contain_text("original (right): d.png")
+
+    # The export and the packs have the kept a, the edited c and the restored d, but not b.
+    dataset.pack()
+    expected = {"The image a.", new_caption, "The image d."}
+    export = Path(dataset.export("folder").path)
+    assert {path.read_text().strip() for path in export.rglob("*.txt")} == expected
+    assert {text for texts in packed_texts("d-256") for text in texts} == expected
+
+
+def count_playing_videos(page):
+    """Wait until each video has played by itself. Browsers only start the visible ones."""
+    videos = page.locator("video").all()
+    for video in videos:
+        video.scroll_into_view_if_needed()
+        expect(video).not_to_have_js_property("currentTime", 0)
+    return len(videos)
+
+
+@pytest.mark.nightly
+def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
+    folder = tmp_path / "videos"
+    folder.mkdir()
+    for seconds in (1, 2, 3):
+        # The range has the times of the frames in milliseconds.
+        write_clip(folder / f"{seconds}.mp4", range(0, 1000 * seconds, 100))
+    video_recipe = build_recipe(
+        {
+            "media": "video",
+            "dataset": "clips",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "mine", "kind": "folder", "path": str(folder)}],
+            "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+            "decide": {"rules": [{"name": "short", "keep": "duration_s > 1.5"}]},
+            "frames": {"flow": {"method": "dis"}},
+        }
+    )
+    curate(video_recipe)
+
+    # One video is damaged after it was curated.
+    (folder / "3.mp4").write_bytes(b"")
+
+    # The report and the explorer show all three clips, of which two play.
+    page.goto(f"file://{write_report(video_recipe)}")
+    assert (page.locator(".edge figure").count(), count_playing_videos(page)) == (3, 2)
+    with serve(video_recipe) as address:
+        for key, num_videos in (("2.mp4", 1), ("3.mp4", 0)):
+            page.goto(address)
+            assert (total(page), count_playing_videos(page)) == (3, 2)
+            # The page of a single clip plays its video, unless that video is damaged.
+            page.get_by_text(key).click()
+            expect(page.locator("main")).to_contain_text("decisions/clips")
+            assert count_playing_videos(page) == num_videos
+
+
+def status_of(url, **options):
+    try:
+        with urllib.request.urlopen(urllib.request.Request(url, **options)) as response:
+            return response.status
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code
+
+
+def test_requests_need_the_token_and_a_local_host_name(address):
+    # The last folder of the address is the token.
+    root = address.rsplit("/", 2)[0]
+    assert status_of(address) == 200
+    assert {status_of(f"{root}{path}") for path in ("/", "/x/", "/x/sample?id=0")} == {403}
+    assert status_of(address, headers={"Host": "example.com"}) == 400
+    json_headers = {"Content-Type": "application/json"}
+    assert status_of(f"{root}/x/labels/bad", data=b"{}", headers=json_headers) == 403
+
+    # Invalid labels are refused even with the token.
+    for name, data in ("bad", b'{"unknown": true}'), ("bad", b"[1]"), ("Bad-name", b"{}"):
+        assert status_of(f"{address}labels/{name}", data=data, headers=json_headers) == 400
+
+
+@pytest.mark.parametrize("field", ["where", "order"])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "true; DROP TABLE explored",
+        "true) UNION ALL FROM explored WHERE (true",
+        "key IN (SELECT content FROM read_text('scenes.yaml'))",
+        "getenv('HOME') = key",
+        "(SELECT count(*) FROM labels) > 0",
+    ],
+)
+def test_sql_can_only_use_the_columns(address, field, sql):
+    assert status_of(f"{address}?{urlencode({field: sql})}") == 400
+    # The server still works after it has refused the query.
+    assert status_of(address) == 200
