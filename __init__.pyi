@@ -40,7 +40,6 @@ from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
 from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
 from .pipelines.engine.pool import Pool as Pool
-from .pipelines.phases.summary.result import RunResult as RunResult
 from .pipelines.ray_data import score_images as score_images
 from .pipelines.ray_data import score_texts as score_texts
 from .pipelines.recipes.images import Captions as Captions
@@ -61,6 +60,7 @@ from .pipelines.recipes.web import ConversationRecipe as ConversationRecipe
 from .pipelines.recipes.web import WebRecipe as WebRecipe
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
+from .pipelines.summary.result import RunResult as RunResult
 from .pipelines.tools.api import Dataset as Dataset
 from .pipelines.tools.api import connect as connect
 from .pipelines.tools.api import init as init

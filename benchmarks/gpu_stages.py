@@ -34,10 +34,10 @@ from nextscale.infra.image.pixels import decode, images_of, resize_crop
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.sources.index import index_phase, list_source
+from nextscale.pipelines.stages.score import score as flow
 from nextscale.pipelines.tools.commands.cli import show_messages
 
 

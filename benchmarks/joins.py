@@ -22,9 +22,9 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import Table, materialize
-from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.run import open_run
+from nextscale.pipelines.stages.score.score import index_sources
 
 SHARD_ROWS = 100_000
 WORDS = "A small boat lies on a beach in the evening, and gulls fly above it. " * 4

@@ -30,10 +30,10 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.table import Table, TableAction, load_existing, materialize
-from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
 
 PART_ROWS = 100_000
 NUM_PHOTOGRAPHS = 8

@@ -32,7 +32,7 @@ from nextscale.packing.members import MEMBERS, Document, decode_documents
 from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import PACK_INDEX, PACKS_PER_SHARD, shard_name, write_shard
-from nextscale.pipelines.phases.pack.dataset_card import write_card
+from nextscale.pipelines.stages.pack.dataset_card import write_card
 from tests.packing.test_webdataset_recipe import read_example
 from tests.schedules import first_scales
 

@@ -24,10 +24,10 @@ from nextscale.pipelines.decisions import decide
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.table import Table, materialize
-from nextscale.pipelines.phases.summary import counts, subset
-from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary import counts, subset
+from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.reports.stats import dataset_stats

@@ -32,9 +32,9 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
-from nextscale.pipelines.phases.curate import flow
-from nextscale.pipelines.phases.fitted.fit_filter import fit_head
-from nextscale.pipelines.phases.fitted.stored import choose_ids, part_paths, vectors_of
+from nextscale.pipelines.stages.score import score as flow
+from nextscale.pipelines.stages.score.fitted.fit_filter import fit_head
+from nextscale.pipelines.stages.score.fitted.stored import choose_ids, part_paths, vectors_of
 from nextscale.pipelines.tools.reports.search.search import Searcher
 
 PART_ROWS = 100_000

@@ -35,9 +35,9 @@ from nextscale.packing.best_fit import MIN_COMPILED, best_fit
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine import tasks
-from nextscale.pipelines.phases.pack import write_packs, write_shards
-from nextscale.pipelines.phases.pack.held_out import HeldOutTable, Split, validation_packs
-from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.stages.pack import write_packs, write_shards
+from nextscale.pipelines.stages.pack.held_out import HeldOutTable, Split, validation_packs
+from nextscale.pipelines.stages.pack.spec import PackComponent
 
 SOURCE_ROWS, TOKEN_ROWS = 100_000, 2_048
 SCHEDULE = parse_schedule("1x1 2x2 3x3 4x4 5x5 6x6 7x7 8x8 10x10 12x12 14x14 16x16")

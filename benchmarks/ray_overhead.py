@@ -31,11 +31,11 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.phases.curate.flow import score
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.score.score import score
 
 PER_TAR = 2_000
 SIDE = 128

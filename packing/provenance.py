@@ -1,6 +1,6 @@
 """Describe where packs come from, for their card and for the cards of models.
 
-Each folder of packs has a ``provenance.json``, which `pipelines.phases.pack.provenance` writes.
+Each folder of packs has a ``provenance.json``, which `pipelines.stages.pack.provenance` writes.
 """
 
 from collections import Counter

@@ -29,33 +29,39 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.operator import asks_model
 from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
-from nextscale.pipelines.engine.phase_spec import check_weights
-from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
-from nextscale.pipelines.engine.status import Comparison, compare_tables
-from nextscale.pipelines.engine.table import Table, TableAction, materialize
-from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer, check_calibration
-from nextscale.pipelines.phases.curate.blocked import require_no_blocked_data
-from nextscale.pipelines.phases.curate.endpoints import (
+from nextscale.pipelines.checks.endpoints import (
     check_endpoints,
     prepare_models,
     wait_for_engines,
 )
-from nextscale.pipelines.phases.curate.expensive_results import protect_results
-from nextscale.pipelines.phases.curate.flow import Pipeline
-from nextscale.pipelines.phases.curate.small_images import describe_small_images
-from nextscale.pipelines.phases.pack.held_out import held_out_table, is_empty, validation_packs
-from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
-from nextscale.pipelines.phases.pack.spec import PackComponent, count_text_ids
-from nextscale.pipelines.phases.pack.write_packs import PackTable, code_dim_of
-from nextscale.pipelines.phases.summary.funnel import funnel
-from nextscale.pipelines.phases.summary.rejections import loss_lines
-from nextscale.pipelines.phases.summary.result import RunResult
-from nextscale.pipelines.phases.summary.subset import save_summary
-from nextscale.pipelines.phases.tokenize import note_demonstration_codes, update_tokens
-from nextscale.pipelines.phases.train.train import train_config, train_packs
+from nextscale.pipelines.checks.expensive_results import protect_results
+from nextscale.pipelines.checks.small_images import describe_small_images
+from nextscale.pipelines.engine.phase_spec import check_weights
+from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
+from nextscale.pipelines.engine.status import Comparison, compare_tables
+from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import Listings, list_sources
+from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
+    calibrate_tokenizer,
+    check_calibration,
+)
+from nextscale.pipelines.stages.extract_codes.extract_codes import (
+    note_demonstration_codes,
+    update_tokens,
+)
+from nextscale.pipelines.stages.pack.held_out import held_out_table, is_empty, validation_packs
+from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
+from nextscale.pipelines.stages.pack.spec import PackComponent, count_text_ids
+from nextscale.pipelines.stages.pack.write_packs import PackTable, code_dim_of
+from nextscale.pipelines.stages.score.blocked import require_no_blocked_data
+from nextscale.pipelines.stages.score.score import Pipeline
+from nextscale.pipelines.stages.train.train import train_config, train_packs
+from nextscale.pipelines.summary.funnel import funnel
+from nextscale.pipelines.summary.rejections import loss_lines
+from nextscale.pipelines.summary.result import RunResult
+from nextscale.pipelines.summary.subset import save_summary
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """The demo's recipe from files to trained steps.
 
 `tests/clusters/test_fault_runs.py` interrupts runs and compares their bytes, and
-`tests/pipelines/phases/curate/test_real_models.py` runs the demo's encoder.
+`tests/pipelines/stages/score/test_real_models.py` runs the demo's encoder.
 """
 
 import hashlib
@@ -14,9 +14,9 @@ from nextscale.examples.demo import stages
 from nextscale.examples.demo.__main__ import OFFLINE
 from nextscale.examples.demo.images import write_demo_source
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
+from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.tools.reports.report import write_report
 
 pytestmark = pytest.mark.integration

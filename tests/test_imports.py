@@ -37,7 +37,7 @@ LIGHT = {
     "infra.sequence.layout": (),
     "infra.sequence.schedules": (),
     "pipelines.tools.commands.cli": (),
-    "pipelines.phases.train.train": (),  # `nextscale train` only needs the extra `train`
+    "pipelines.stages.train.train": (),  # `nextscale train` only needs the extra `train`
 }
 
 
@@ -218,9 +218,11 @@ LAYERS = [
     "sources",
     "decisions",
     "recipes",
-    "phases",
+    "summary",
+    "stages",
+    "checks",
     "run",
-    "mix",
+    "mixtures",
     "ray_data",
     "tools.pages",
     "tools.export",

@@ -15,7 +15,7 @@ from nextscale.infra.store import storage
 from nextscale.operators.columns import append_rows
 from nextscale.operators.image import signature
 from nextscale.operators.models.image_features import ImageFeatures, to_lists
-from nextscale.pipelines.phases import calibrate_tokenizer
+from nextscale.pipelines.stages.extract_codes import calibrate_tokenizer
 from nextscale.tokenize_offline import codes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from nextscale.examples.demo.images import write_demo_source
 from nextscale.examples.demo.update import run_and_report
 from nextscale.infra.errors import NextscaleError
-from nextscale.pipelines.phases.summary.funnel import funnel, funnel_lines
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.summary.funnel import funnel, funnel_lines
 from nextscale.pipelines.tools.commands.cli import show_messages
 
 

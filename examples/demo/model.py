@@ -19,10 +19,10 @@ from nextscale.infra.training.checkpoint import list_checkpoints
 from nextscale.lab.evaluate.evaluate import evaluate, result_lines
 from nextscale.lab.sampling.trained_model import Generation, TrainedModel
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import run
+from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.commands.cli import show_messages
 from nextscale.trainer.export import export, is_exported
 

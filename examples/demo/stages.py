@@ -7,8 +7,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.reports.inspect.codes import inspect_codes
 from nextscale.pipelines.tools.reports.simulate.scenario import Scenario
 from nextscale.pipelines.tools.reports.simulate.simulate import simulate_packing

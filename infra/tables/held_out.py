@@ -1,4 +1,4 @@
-"""Read which samples are held out from training (see `pipelines.phases.pack.held_out`)."""
+"""Read which samples are held out from training (see `pipelines.stages.pack.held_out`)."""
 
 import pyarrow as pa
 

@@ -38,10 +38,10 @@ from nextscale.lab.compare.trainings import (
 )
 from nextscale.lab.compare.union import Union, find_unions, select_documents
 from nextscale.lab.compare.variants import Variant, load_experiment
+from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
 from nextscale.pipelines.engine.session import count_workers, default_gpus, start_ray
 from nextscale.pipelines.engine.tasks import as_ray_task
-from nextscale.pipelines.phases.curate.expensive_results import protect_results
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, open_run, open_session, pipeline_of, require_pools, run
 

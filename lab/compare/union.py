@@ -22,14 +22,14 @@ from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
 from nextscale.pipelines.engine.table import Table, load_existing, materialize
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
-from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
-from nextscale.pipelines.phases.pack.held_out import HeldOutTable, Split, load_split
-from nextscale.pipelines.phases.pack.spec import PackComponent
-from nextscale.pipelines.phases.tokenize import token_phases, update_tokens
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
+from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases, update_tokens
+from nextscale.pipelines.stages.inputs import KnownCodesInput
+from nextscale.pipelines.stages.pack.held_out import HeldOutTable, Split, load_split
+from nextscale.pipelines.stages.pack.spec import PackComponent
 
 
 @dataclass(frozen=True)

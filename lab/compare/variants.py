@@ -11,11 +11,11 @@ import yaml
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError, WrongValueError
 from nextscale.lab.compare.experiment import Experiment
-from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.train.train import train_config
 
 LOSSES = ("image_loss", "text_loss", "loss_rise_with_wrong_caption")
 HOLD_OUT = 0.05  # The held-out fraction for a recipe without `hold_out`.

@@ -8,7 +8,7 @@ from nextscale.infra.store.folders import Location, is_url
 from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.lab.sampling.trained_model import TrainedModel
 from nextscale.packing.packs import open_packs
-from nextscale.pipelines.phases.pack.pack_tokenizer import calibrated_tokenizer
+from nextscale.pipelines.stages.pack.pack_tokenizer import calibrated_tokenizer
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

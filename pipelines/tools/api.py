@@ -24,14 +24,14 @@ from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions import snapshot
-from nextscale.pipelines.phases.curate.overrides import save_overrides
-from nextscale.pipelines.phases.summary.funnel import STALE
-from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import run
+from nextscale.pipelines.stages.score.overrides import save_overrides
+from nextscale.pipelines.summary.funnel import STALE
+from nextscale.pipelines.summary.result import RunResult
 from nextscale.pipelines.tools.export.export import Export, export_dataset
 from nextscale.pipelines.tools.reports.notebook import Report, Samples, Text
 from nextscale.pipelines.tools.reports.report import write_report

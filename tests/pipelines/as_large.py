@@ -6,10 +6,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
-from nextscale.pipelines.phases.summary import counts, subset
-from nextscale.pipelines.phases.summary.funnel import funnel
-from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary import counts, subset
+from nextscale.pipelines.summary.funnel import funnel
+from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.reports.stats import dataset_stats

@@ -31,15 +31,15 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.mix import check_mixture
-from nextscale.pipelines.phases.curate.flow import score
-from nextscale.pipelines.phases.pack.mixture import dataset_of, load_component, mixture_table
-from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.mixtures import check_mixture
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.pack.mixture import dataset_of, load_component, mixture_table
+from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.pipelines.stages.score.score import score
 from tests.chat_server import chat_server, completion
 
 HEURISTICS = default_scores()[0]

@@ -8,8 +8,8 @@ import pytest
 from PIL import Image
 
 import nextscale
-from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.reports.explain import explain
 from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery

@@ -14,7 +14,6 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.phases.pack.held_out import held_out_table
 from nextscale.pipelines.recipes.load import load_recipe, recipe_class
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.schema import recipe_schema
@@ -23,6 +22,7 @@ from nextscale.pipelines.run import check, pipeline_of
 from nextscale.pipelines.sources.modalities.texts import Texts
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
+from nextscale.pipelines.stages.pack.held_out import held_out_table
 from nextscale.pipelines.tools.reports.explain import explain
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.reports.stats import dataset_stats

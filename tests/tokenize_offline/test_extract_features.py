@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.tokenize import token_phases, update_tokens
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate, run
+from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases, update_tokens
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.status import status
 from nextscale.pipelines.tools.workspace.verify.verify import verify_packs

@@ -20,12 +20,12 @@ from nextscale.infra.sequence.schedules import Schedules
 from nextscale.infra.tables.accounting import take_used
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.workers import split_batches
-from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction, Encoded
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

@@ -222,7 +222,7 @@ def pack(
     """Curate, tokenize and pack a dataset, or a mixture of datasets."""
     if check_kind(recipe, "dataset", "mixture") == "dataset":
         return run(recipe, overrides, "pack", ray, num_cpus, yes, allow_empty)
-    from nextscale.pipelines.mix import mix, result_lines
+    from nextscale.pipelines.mixtures import mix, result_lines
 
     result = run_confirmed(lambda yes: mix(recipe, overrides or (), ray, num_cpus, yes), yes)
     print_lines(result_lines(result))
@@ -250,7 +250,7 @@ def _train(recipe: str, overrides: config.Overrides) -> list[str]:
         settings = config.load(pkgutil.resolve_name(kind.recipe), recipe_path(recipe), overrides)
         return pkgutil.resolve_name(kind.train)(settings)
 
-    from nextscale.pipelines.phases.train.train import train_decoder
+    from nextscale.pipelines.stages.train.train import train_decoder
 
     return _export_command(train_decoder(recipe, overrides))
 

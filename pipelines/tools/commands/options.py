@@ -115,7 +115,7 @@ def exit_status(recipe: "Recipe", allow_empty: bool, *, needs_documents: bool = 
 
     With ``needs_documents``, samples that are kept without a document do not count.
     """
-    from nextscale.pipelines.phases.summary.rejections import count_documents, has_kept_samples
+    from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
 
     has_output = count_documents(recipe) > 0 if needs_documents else has_kept_samples(recipe)
     return 0 if allow_empty or has_output else NOTHING_KEPT

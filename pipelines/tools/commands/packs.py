@@ -185,7 +185,7 @@ def calibrate(
     It measures the seconds per token, per pair of tokens in attention, and per predicted token. Set
     `pack.cost_model` to the resulting file.
     """
-    from nextscale.pipelines.phases.train.calibrate import calibrate_packs
+    from nextscale.pipelines.stages.train.calibrate import calibrate_packs
 
     name, location = find_packs(recipe, workspace)
     print_lines(calibrate_packs(name, location, model, overrides or (), pieces, repeats, output))

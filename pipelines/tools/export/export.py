@@ -29,16 +29,16 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
-from nextscale.pipelines.phases.pack.held_out import held_out_table
-from nextscale.pipelines.phases.summary.funnel import funnel
-from nextscale.pipelines.phases.summary.rejections import count_documents, has_kept_samples
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.sources.source import all_modalities
+from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
+from nextscale.pipelines.stages.pack.held_out import held_out_table
+from nextscale.pipelines.summary.funnel import funnel
+from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
 from nextscale.pipelines.tools.export.card import write_card
 from nextscale.pipelines.tools.export.examples import (
     ALL_FIELDS,

@@ -10,7 +10,7 @@ from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.phases.summary.motion_classes import CLASS
+from nextscale.pipelines.summary.motion_classes import CLASS
 
 MAX_PARTS = 16  # At most this many evenly spaced parts of a table are searched for clips.
 

@@ -7,8 +7,8 @@ import duckdb
 
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions.snapshot import Decided
-from nextscale.pipelines.phases.summary.counts import REASON
-from nextscale.pipelines.phases.summary.funnel import IS_SCORED
+from nextscale.pipelines.summary.counts import REASON
+from nextscale.pipelines.summary.funnel import IS_SCORED
 from nextscale.pipelines.tools.reports.contact_sheets import PICK_ORDER
 
 MIN_SAMPLES = 10  # Rarer words never get a warning.

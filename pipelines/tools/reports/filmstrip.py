@@ -18,11 +18,11 @@ from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.infra.video.previews import middle_frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.optical_flow import Flow
-from nextscale.pipelines.phases.summary.counts import frames_of
-from nextscale.pipelines.phases.summary.motion_classes import class_counts
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.summary.counts import frames_of
+from nextscale.pipelines.summary.motion_classes import class_counts
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports.clips import Clip, choose_clips

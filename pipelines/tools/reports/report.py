@@ -32,8 +32,9 @@ from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.phases.summary import funnel
-from nextscale.pipelines.phases.summary.counts import (
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary import funnel
+from nextscale.pipelines.summary.counts import (
     NOT_PACKED,
     REASON,
     frames_of,
@@ -41,9 +42,8 @@ from nextscale.pipelines.phases.summary.counts import (
     outcome_tables,
     tokens_of,
 )
-from nextscale.pipelines.phases.summary.footage import sum_footage
-from nextscale.pipelines.phases.summary.subset import Subset, open_subset
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.footage import sum_footage
+from nextscale.pipelines.summary.subset import Subset, open_subset
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports import coverage, sections

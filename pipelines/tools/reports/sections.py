@@ -13,7 +13,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.thresholds import Side, Threshold, thresholds
 from nextscale.pipelines.decisions.values import value_sql
-from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
+from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.tools.pages.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.tools.reports.contact_sheets import (
     PICK_ORDER,

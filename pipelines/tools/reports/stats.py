@@ -6,9 +6,10 @@ from dataclasses import replace
 from nextscale.infra.sql import databases
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.progress import format_duration
-from nextscale.pipelines.phases.summary.counts import frames_of
-from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
-from nextscale.pipelines.phases.summary.funnel import (
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.counts import frames_of
+from nextscale.pipelines.summary.footage import Footage, sum_footage
+from nextscale.pipelines.summary.funnel import (
     QUANTILES,
     STALE,
     distributions,
@@ -17,9 +18,8 @@ from nextscale.pipelines.phases.summary.funnel import (
     text_table,
     topics,
 )
-from nextscale.pipelines.phases.summary.motion_classes import class_counts
-from nextscale.pipelines.phases.summary.subset import open_subset, spread
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.motion_classes import class_counts
+from nextscale.pipelines.summary.subset import open_subset, spread
 from nextscale.pipelines.tools.pages.charts import number
 from nextscale.pipelines.tools.reports.what_if import what_if_lines
 

@@ -24,10 +24,10 @@ from nextscale.pipelines.decisions.balance import Balance, quotas
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
-from nextscale.pipelines.phases.summary import funnel
-from nextscale.pipelines.phases.summary.counts import REASON
-from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import RULES_GATE, Recipe
+from nextscale.pipelines.summary import funnel
+from nextscale.pipelines.summary.counts import REASON
+from nextscale.pipelines.summary.subset import Subset, open_subset
 
 MAX_TOPICS = 100
 _NAME = re.compile(r"[\w .-]+")  # The allowed names for a new rule.

@@ -7,12 +7,12 @@ in a single run.
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
+from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.phases.curate.expensive_results import protect_results
-from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import Step, check, run
 from nextscale.pipelines.sources.index import compact
+from nextscale.pipelines.summary.result import RunResult
 
 # These kinds of tables index a source. Its samples may derive from any of the other three.
 INDEXED = (Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS, Tables.ARCHIVES)

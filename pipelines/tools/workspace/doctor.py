@@ -206,7 +206,7 @@ def check_store(storage: Storage) -> str:
 def check_recipe(name: str) -> str:
     """Check a recipe and its sources, and report how many of its tables are outdated."""
     # These modules need the extra `query`.
-    from nextscale.pipelines.phases.curate.small_images import describe_small_images
+    from nextscale.pipelines.checks.small_images import describe_small_images
     from nextscale.pipelines.recipes.load import load_recipe
     from nextscale.pipelines.run import check
 

@@ -26,9 +26,6 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, materialize, stored
-from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.phases.curate.blocked import require_no_blocked_data
-from nextscale.pipelines.phases.tokenize import update_tokens
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
     check,
@@ -40,6 +37,9 @@ from nextscale.pipelines.run import (
     update_held_out,
     update_packs,
 )
+from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
+from nextscale.pipelines.stages.extract_codes.extract_codes import update_tokens
+from nextscale.pipelines.stages.score.blocked import require_no_blocked_data
 from nextscale.pipelines.tools.workspace.bad_answers import (
     BAD_ANSWER,
     discard_bad_answers,

@@ -16,10 +16,10 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import stored
-from nextscale.pipelines.phases.pack.held_out import held_out_table, is_empty, validation_packs
-from nextscale.pipelines.phases.train.train import train_state
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe, pack_table
+from nextscale.pipelines.stages.pack.held_out import held_out_table, is_empty, validation_packs
+from nextscale.pipelines.stages.train.train import train_state
 from nextscale.pipelines.tools.reports.job_graph import describe_time, draw_lanes, latest_runs
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 

@@ -11,7 +11,7 @@ from nextscale.infra.image import decoding, portable
 from nextscale.operators.image.original_image import OriginalImage
 from tests.infra.image.plain_loaders import differences_in_trainer
 from tests.infra.image.test_repair import chunk, encode
-from tests.pipelines.phases.curate.test_hostile_images import corpus  # noqa: F401
+from tests.pipelines.stages.score.test_hostile_images import corpus  # noqa: F401
 
 SECRET = b"52.52N 13.40E"
 SRGB = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()

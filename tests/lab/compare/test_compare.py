@@ -10,8 +10,8 @@ import yaml
 import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.lab.compare.variants import load_experiment
-from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
 from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.stages.inputs import KnownCodesInput
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

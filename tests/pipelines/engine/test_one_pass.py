@@ -25,11 +25,11 @@ from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
-from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup, gate_sql
 from nextscale.pipelines.run import outdated_tables
 from nextscale.pipelines.sources import read
+from nextscale.pipelines.stages.score import score as flow
 from nextscale.pipelines.tools.reports.what_if import what_if_lines
 from nextscale.pipelines.tools.workspace import init
 from tests.pipelines.conftest import this_process

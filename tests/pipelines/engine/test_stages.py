@@ -30,8 +30,8 @@ from nextscale.pipelines.engine.pool import Pool, RunCosts
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.stages.score import score as flow
 from nextscale.pipelines.tools.workspace.status import run_lines
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 

@@ -9,8 +9,8 @@ from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.units import UnitQueue
-from nextscale.pipelines.phases.curate import flow
-from nextscale.pipelines.phases.curate.inputs import SampleInput
+from nextscale.pipelines.stages.inputs import SampleInput
+from nextscale.pipelines.stages.score import score as flow
 
 
 def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):

@@ -5,7 +5,7 @@ import pyarrow as pa
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
+from nextscale.pipelines.stages.score.fitted.fitted_table import FittedTable
 
 
 def test_each_setting_is_computed_once_and_the_last_one_is_visible(tmp_path):

@@ -25,11 +25,11 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines import run
 from nextscale.pipelines.decisions.duplicates import blocks
 from nextscale.pipelines.engine import session
-from nextscale.pipelines.phases.curate.overrides import save_overrides
-from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
-from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.sources import index
+from nextscale.pipelines.stages.pack import write_packs, write_shards
+from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
+from nextscale.pipelines.stages.score.overrides import save_overrides
 from nextscale.pipelines.tools.commands import cli
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media, scanner

@@ -14,11 +14,11 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.flow import index_sources
-from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl
+from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
+from nextscale.pipelines.stages.score.score import index_sources
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from nextscale.pipelines.tools.workspace.init import create_recipe

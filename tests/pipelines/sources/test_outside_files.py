@@ -11,7 +11,6 @@ import pytest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.web import WebInput
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
@@ -19,6 +18,7 @@ from nextscale.pipelines.sources.media_files import outside_error
 from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.build_documents.web import WebInput
 
 PAIRS = {"kind": "pairs", "columns": PairColumns(images=("a", "b"), instruction="text")}
 CHAT = [{"role": "user", "content": "<image>What?"}, {"role": "assistant", "content": "That."}]

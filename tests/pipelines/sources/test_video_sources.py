@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.inputs import KeptInput, SampleInput
 from nextscale.pipelines.sources.index import (
     index_phase,
     list_source,
@@ -24,6 +23,7 @@ from nextscale.pipelines.sources.index import (
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.stages.inputs import KeptInput, SampleInput
 
 
 def listed(source, samples):

@@ -27,14 +27,14 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
-from nextscale.pipelines.phases.curate.overrides import (
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
+from nextscale.pipelines.stages.score.overrides import (
     Override,
     check_caption,
     load_override_labels,
 )
-from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
-from nextscale.pipelines.phases.summary.subset import Subset, open_subset
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.subset import Subset, open_subset
 from nextscale.pipelines.tools.pages.charts import BarChart, Histogram, bar_chart, histogram
 from nextscale.pipelines.tools.reports.contact_sheets import (
     PICK_ORDER,

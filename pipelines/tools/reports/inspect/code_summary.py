@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from nextscale.pipelines.phases.summary.funnel import text_table
+from nextscale.pipelines.summary.funnel import text_table
 from nextscale.pipelines.tools.pages.charts import LineChart, line_chart
 from nextscale.pipelines.tools.reports.inspect.coded_images import CodedImage, Reconstruction
 from nextscale.tokenize_offline.metrics import perplexity

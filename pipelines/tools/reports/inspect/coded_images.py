@@ -16,8 +16,8 @@ from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.phases.summary.counts import is_large
-from nextscale.pipelines.phases.summary.subset import spread
+from nextscale.pipelines.summary.counts import is_large
+from nextscale.pipelines.summary.subset import spread
 from nextscale.tokenize_offline.codes import decode, per_scale, read_stored
 from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import Network

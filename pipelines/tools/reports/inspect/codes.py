@@ -21,9 +21,9 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing, load_input
-from nextscale.pipelines.phases.pack.noise_variants import noise_variant_table
-from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.pack.noise_variants import noise_variant_table
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports.contact_sheets import image_uri, shrink

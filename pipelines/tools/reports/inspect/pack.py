@@ -21,8 +21,8 @@ from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
 from nextscale.packing.packs import Packs, open_packs, read_pack
-from nextscale.pipelines.phases.pack.pack_tokenizer import calibrated_tokenizer
-from nextscale.pipelines.phases.pack.purge_packs import coefficients_of
+from nextscale.pipelines.stages.pack.pack_tokenizer import calibrated_tokenizer
+from nextscale.pipelines.stages.pack.purge_packs import coefficients_of
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports.contact_sheets import image_uri, shrink

@@ -28,10 +28,10 @@ from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.operator import apply, with_encoders
 from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
-from nextscale.pipelines.phases.curate.flow import group_spec
-from nextscale.pipelines.phases.fitted.references import with_stored_texts
-from nextscale.pipelines.phases.fitted.stored import part_paths, read_ids, read_vectors
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.stages.score.fitted.references import with_stored_texts
+from nextscale.pipelines.stages.score.fitted.stored import part_paths, read_ids, read_vectors
+from nextscale.pipelines.stages.score.score import group_spec
 from nextscale.pipelines.tools.pages.html import clean
 from nextscale.pipelines.tools.reports.search.index import ROW_BITS, Index, open_index
 from nextscale.pipelines.tools.reports.search.samples import columns_of, condition_sql, samples_sql

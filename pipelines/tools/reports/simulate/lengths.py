@@ -17,7 +17,7 @@ from nextscale.packing.members import VERSION
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.strategies import Int64, Packing
 from nextscale.pipelines.engine.table import build_described, load_run
-from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
+from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
 
 TABLES = (".parquet", ".csv")
 

@@ -14,9 +14,9 @@ import pyarrow as pa
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.phases.pack.write_shards import estimate_requests
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.pack.write_shards import estimate_requests
 from nextscale.pipelines.tools.workspace.estimate.sample import Floats
 
 

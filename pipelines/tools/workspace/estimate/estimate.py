@@ -29,6 +29,7 @@ from nextscale.infra.tables.accounting import Prices, padded_fraction
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
+from nextscale.pipelines.checks.endpoints import vllm_engines
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.one_pass import choose_followers
@@ -37,14 +38,13 @@ from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.session import lazy_session, start_ray
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
-from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.phases.curate.endpoints import vllm_engines
-from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus, phase_cpus
-from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
-from nextscale.pipelines.phases.pack.spec import PackPhase
-from nextscale.pipelines.phases.tokenize import update_tokens
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, pack_table, require_pools
+from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
+from nextscale.pipelines.stages.extract_codes.extract_codes import update_tokens
+from nextscale.pipelines.stages.pack.spec import PackPhase
+from nextscale.pipelines.stages.recaption.vllm_engine import engine_gpus, phase_cpus
+from nextscale.pipelines.stages.score.fitted.fitted_table import FittedTable
 from nextscale.pipelines.tools.workspace.estimate import at_scale
 from nextscale.pipelines.tools.workspace.estimate.sample import (
     MIN_GROUPS,

@@ -30,17 +30,17 @@ from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER
 from nextscale.pipelines.engine.id_search import Rows, drop_rows
 from nextscale.pipelines.engine.session import lazy_session
-from nextscale.pipelines.phases.pack.purge_packs import (
+from nextscale.pipelines.recipes.locate import open_workspace
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.selection import is_in_source
+from nextscale.pipelines.stages.pack.purge_packs import (
     affected_packs,
     expect_documents_again,
     pack_folders,
     purge_packs,
     unfinished_files,
 )
-from nextscale.pipelines.phases.summary.subset import stored_subsets
-from nextscale.pipelines.recipes.locate import open_workspace
-from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.sources.selection import is_in_source
+from nextscale.pipelines.summary.subset import stored_subsets
 from nextscale.pipelines.tools.export.shards import (
     EXPORTS,
     exports_elsewhere,

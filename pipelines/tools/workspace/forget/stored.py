@@ -28,7 +28,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.infra.tables.stored_files import Files, list_stored_files, split_files
-from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
+from nextscale.pipelines.stages.pack.packed_versions import VERSIONS
 from nextscale.pipelines.tools.export.shards import list_exports, list_shard_lists
 
 _KINDS = frozenset({*former_samples.KINDS, Tables.LABELS})

@@ -35,9 +35,9 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.phases.pack.noise_variants import find_differences
-from nextscale.pipelines.phases.pack.selection import create_repeats_table, scan_documents
-from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase, UsedDocuments
+from nextscale.pipelines.stages.pack.noise_variants import find_differences
+from nextscale.pipelines.stages.pack.selection import create_repeats_table, scan_documents
+from nextscale.pipelines.stages.pack.spec import PackComponent, PackPhase, UsedDocuments
 
 MAX_ERRORS_SHOWN = 20
 SAMPLE_SIZE = 1_000  # This many documents are compared with their tokens in full.

@@ -15,8 +15,8 @@ import nextscale
 from nextscale.examples.demo.clips import read_bunny
 from nextscale.infra.tables.records import load_record
 from nextscale.packing.embedding import initial_vectors
-from nextscale.pipelines.phases.pack.write_packs import code_dim_of, codebook_of
-from nextscale.pipelines.phases.train.train import train_config
+from nextscale.pipelines.stages.pack.write_packs import code_dim_of, codebook_of
+from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.chat_server import chat_server, completion
 from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, select

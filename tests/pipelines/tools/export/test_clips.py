@@ -17,11 +17,11 @@ from nextscale.infra.image import pixels
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import worker_process
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.clips import index_clips
-from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import run
+from nextscale.pipelines.stages.select_frames import index_clips
+from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
 from nextscale.pipelines.tools.export.clips import read_clips
 from nextscale.pipelines.tools.export.export import export_dataset

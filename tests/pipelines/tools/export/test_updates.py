@@ -14,7 +14,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.phases.pack import held_out
+from nextscale.pipelines.stages.pack import held_out
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.export.formats import WRITERS

@@ -19,9 +19,9 @@ from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.phases.curate.transitions import CLIP_CAPTIONS
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS
 from nextscale.pipelines.tools.reports.filmstrip import write_filmstrip
 
 EVIL = "<script>document.title = 'owned'</script>\"'><img src=x onerror=alert(1)>"

@@ -24,7 +24,7 @@ from nextscale.pipelines.run import run
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.trainer.model import Decoder
 from tests.infra.shared_columns import assert_shared_columns_are_documented
-from tests.pipelines.phases.train.conftest import MODEL
+from tests.pipelines.stages.train.conftest import MODEL
 
 pytestmark = pytest.mark.integration
 

@@ -20,10 +20,10 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
-from nextscale.pipelines.phases.summary import funnel
-from nextscale.pipelines.phases.summary.subset import Subset
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary import funnel
+from nextscale.pipelines.summary.subset import Subset
 from nextscale.pipelines.tools.reports import report as reporting
 from nextscale.pipelines.tools.reports.report import funnel_bars, write_report
 

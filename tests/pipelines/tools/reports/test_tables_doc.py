@@ -40,10 +40,10 @@ from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.phases.curate.shots import CUTS
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.split_into_clips.shots import CUTS
 from nextscale.pipelines.tools.api import Dataset
 from tests.infra.shared_columns import assert_shared_columns_are_documented
 

@@ -13,7 +13,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports import training_losses
 from nextscale.pipelines.tools.reports.report import write_report
-from tests.pipelines.phases.train.conftest import MODEL
+from tests.pipelines.stages.train.conftest import MODEL
 
 GUIDE = Path(__file__).parents[4] / "docs/guides/trace-training.md"
 WORDS = "the quick brown fox jumps over a lazy dog and runs into its green forest".split()

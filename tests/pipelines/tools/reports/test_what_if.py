@@ -14,8 +14,8 @@ from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
-from nextscale.pipelines.phases.summary.funnel import STALE, funnel, topics
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.funnel import STALE, funnel, topics
 from nextscale.pipelines.tools.reports.what_if import (
     change_rules,
     count_outcome,

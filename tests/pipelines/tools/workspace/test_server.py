@@ -6,10 +6,10 @@ import pytest
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.phases.summary.rejections import loss_lines
+from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.workspace import init
 from nextscale.tests.chat_server import MODEL, chat_server, completion
-from tests.pipelines.phases.curate.test_starters import data, photo, save
+from tests.pipelines.test_starters import data, photo, save
 from tests.pipelines.tools.workspace.starter_data import write_edit, write_event
 
 __all__ = ["data", "photo"]

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.misbehaving_server import misbehaving_server
-from tests.pipelines.phases.curate.test_clip_samples import write_video
 from tests.pipelines.projects import (
     COPY_RULE,
     HASHES,
@@ -21,6 +20,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
+from tests.pipelines.stages.split_into_clips.test_clip_samples import write_video
 
 pytestmark = pytest.mark.integration
 KEPT = "FROM results WHERE status = 'kept'"

@@ -11,17 +11,17 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.clips import index_clips
-from nextscale.pipelines.phases.curate.flow import score
-from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.score.score import score
+from nextscale.pipelines.stages.select_frames import index_clips
+from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.tools.reports.contact_sheets import Choice, previews
 from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.misbehaving_server import misbehaving_server
-from tests.pipelines.phases.curate.test_clip_samples import write_video
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
+from tests.pipelines.stages.split_into_clips.test_clip_samples import write_video
 from tests.scenes import query
 
 ANNA = "(metadata ->> 'user') = 'anna'"

@@ -8,7 +8,7 @@ import pytest
 import nextscale
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.tools.commands.cli import main
 
 

@@ -20,11 +20,11 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.clips import index_clips
-from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate, pack_table
+from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.select_frames import index_clips
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.pages.html import render, write_page
 from nextscale.pipelines.tools.pages.templates import TEMPLATES

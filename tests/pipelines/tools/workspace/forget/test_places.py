@@ -25,11 +25,11 @@ from nextscale.infra.tables.records import hide_table
 from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers
 from nextscale.packing import index
 from nextscale.pipelines.engine import session
-from nextscale.pipelines.phases.pack import write_shards
-from nextscale.pipelines.phases.summary import counts
-from nextscale.pipelines.phases.tokenize import update_tokens
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.extract_codes.extract_codes import update_tokens
+from nextscale.pipelines.stages.pack import write_shards
+from nextscale.pipelines.summary import counts
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.workspace.forget import proof

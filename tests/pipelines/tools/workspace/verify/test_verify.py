@@ -23,8 +23,8 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.phases.pack.spec import PackComponent
-from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.stages.pack.spec import PackComponent
+from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.tools.commands.cli import main as run_cli
 from nextscale.pipelines.tools.workspace.verify import compare_tables
 from nextscale.pipelines.tools.workspace.verify.verify import find_errors, load_phase, verify_packs

@@ -1,0 +1,116 @@
+"""Find the documents that earlier packs or a training run have used, for a mixture's ``exclude``.
+
+The ids come from the earlier plans and traces whenever a plan is written. They are not stored
+again, so a takedown has no further copy to reach.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog, databases
+from nextscale.infra.sql.queries import literal, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import traces
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.pins import run_name
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.mixture import Exclusion
+from nextscale.pipelines.stages.pack.blocks import Block, split_blocks
+from nextscale.pipelines.stages.pack.selection import scan_documents
+from nextscale.pipelines.stages.pack.spec import PackComponent, UsedDocuments
+
+
+def resolve_exclusions(storage: Storage, exclude: Sequence[Exclusion]) -> tuple[UsedDocuments, ...]:
+    """Return the current versions of the packs and runs that a mixture excludes.
+
+    A run includes the earlier stages that have a trace in the workspace. Raises ConfigError if the
+    packs or the run do not exist, or if the run has not reached ``until_step``.
+    """
+    used = []
+    for exclusion in exclude:
+        if exclusion.packs is None:
+            used += _resolve_run(storage, exclusion)
+            continue
+        table = Tables.PACKS.of(Tables.PACKS.name_in(exclusion.packs))
+        record = load_record(storage, table)
+        if record is None:
+            existing = ", ".join(storage.names(Tables.PACKS)) or "none"
+            raise ConfigError(
+                f"exclude: {storage.path(table)} does not exist: pack it first, or name other "
+                f"packs (the workspace has {existing})"
+            )
+        used.append(UsedDocuments(table, record.version))
+    return tuple(used)
+
+
+def _resolve_run(storage: Storage, exclusion: Exclusion) -> list[UsedDocuments]:
+    """Return the steps of an excluded run, and of its earlier stages."""
+    assert exclusion.run is not None
+    runs = {run.name: run for run in traces.list_runs(storage)}
+    run = runs.get(exclusion.run) or runs.get(run_name(storage, exclusion.run))
+    if run is None:
+        raise ConfigError(
+            f"exclude: the run {exclusion.run} has no trace in {storage.root}: name its `packs` "
+            f"instead, or another run (the workspace has {', '.join(runs) or 'none'})"
+        )
+
+    query = f"SELECT max(step) FROM training_steps WHERE training_run = {literal(run.name)}"
+    with catalog.connect(storage, query=query) as con:
+        [(last_step,)] = con.sql(query).fetchall()
+    last_step = last_step or 0
+    # Without a fixed step, the mixture would change whenever the run takes another step.
+    if exclusion.until_step is None or exclusion.until_step > last_step:
+        raise ConfigError(
+            f"exclude: until_step is {exclusion.until_step or 'missing'}, and {run.name} has "
+            f"reached step {last_step}: set it to the step from which you will continue"
+        )
+
+    last_steps = dict(run.origins) | {run.run_id: exclusion.until_step}
+    return [
+        UsedDocuments(stage.name, stage.run_id, last_steps[stage.run_id])
+        for stage in runs.values()
+        if stage.run_id in last_steps
+    ]
+
+
+def used_ids_sql(storage: Storage, used: Sequence[UsedDocuments]) -> str:
+    """Return a query for the ``doc_id`` of all used documents. Runs need the training views."""
+    queries = []
+    for source in used:
+        if source.until_step is None:
+            plan = scan_files(storage, load_existing(storage, source.name).metadata["plan"])
+            queries.append(f"SELECT doc_id FROM {plan} WHERE pack IS NOT NULL")
+        else:
+            queries.append(
+                "SELECT doc_id FROM training_documents "
+                f"WHERE training_run = {literal(source.name)} AND step <= {source.until_step}"
+            )
+    return " UNION ALL ".join(queries)
+
+
+def find_unused(
+    storage: Storage, used: Sequence[UsedDocuments], component: PackComponent
+) -> Iterator[tuple[Block, pa.Table]]:
+    """Yield each block of a component, with the ``row`` and ``first_repeat`` of unused documents.
+
+    The join runs once, and spills to disk.
+    """
+    query = f"""
+        SELECT part, token_row FROM ({scan_documents(storage, component, "doc_id")})
+        ANTI JOIN ({used_ids_sql(storage, used)}) USING (doc_id)
+        ORDER BY part
+    """
+    with catalog.connect(storage, *databases.machine_limits(), query=query) as con:
+        con.execute(f"CREATE TEMP TABLE unused AS {query}")
+        for block in split_blocks(component):
+            last_part = block.first_part + len(block.component.tokens.parts) - 1
+            rows = con.sql(
+                f"FROM unused WHERE part BETWEEN {block.first_part} AND {last_part}"
+            ).to_arrow_table()
+            part_starts = block.part_starts[rows["part"].to_numpy() - block.first_part]
+            row = part_starts + rows["token_row"].to_numpy()
+            yield block, pa.table({"row": row, "first_repeat": np.zeros_like(row)})

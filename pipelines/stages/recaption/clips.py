@@ -1,0 +1,236 @@
+"""Write texts for the transitions between a clip's selected frames, and build its document.
+
+    frames/<dataset>-<level> -> captions/<dataset> (text, transitions) -> documents/<dataset>
+
+A clip is one row in every table. The captions use the dataset's whole parts, so that they align
+with its decisions. Frames and documents contain images, and therefore use smaller slices.
+"""
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.schema import CAPTIONS, CORRECTED, DOCUMENTS, FRAMES, SAMPLES, doc_id
+from nextscale.infra.store.part_files import without_media
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.columns import without_pack_limits
+from nextscale.operators.video.clip_document import TASK, ClipDocument
+from nextscale.operators.vlm.transitions import TRANSITIONS
+from nextscale.pipelines.decisions.columns import sparse_versions
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.sources.parts import DatasetPart
+from nextscale.pipelines.stages.inputs import correct_captions, read_kept_ids
+
+CLIP_CAPTIONS = CAPTIONS.insert(CAPTIONS.get_field_index("error"), TRANSITIONS)
+"""The columns of ``captions/<dataset>`` for clips."""
+
+
+@dataclass(frozen=True)
+class FramesInput:
+    """A phase input with clips, and optionally their frames, captions and document ids.
+
+    Rows follow the order of the frames table. A clip has an error if its frames have failed. The
+    errors in `PACK_LIMITS` only apply to documents, because exported clips need captions too.
+    """
+
+    parts: tuple[DatasetPart, ...]  # The sliced parts of the frames table.
+    frames: TableRecord
+    captions: TableRecord | None = None  # If given, adds `text`, `transitions` and their errors.
+    decisions: TableRecord | None = None  # If given, only clips that pass the caption rules remain.
+    documents_of: str | None = None  # The dataset's name, if each row becomes a document.
+    images: bool = True  # Whether `load` adds the column `candidates` with the frames.
+    whole: bool = False  # Whether all slices of a dataset part form one output part.
+    overrides: TableRecord | None = None  # If given, its corrected captions apply.
+    is_remote = False  # Frames are in the workspace.
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of the columns that `load` returns."""
+        names = [*SAMPLES.names, FILE_VERSION, CORRECTED]
+        if self.captions is not None:
+            names += ["text", "transitions"]
+        if self.images:
+            names.append("candidates")
+        if self.documents_of is not None:
+            names += ["task", "doc_id"]
+        return tuple(names)
+
+    @property
+    def num_parts(self) -> int:
+        """The number of output parts.
+
+        ``parts`` lists slices, and the slices of one dataset part have the same ``index``. With
+        `whole`, they form one output part. Otherwise, each slice is an output part.
+        """
+        if self.whole and self.parts:
+            return self.parts[-1].index + 1
+        return len(self.parts)
+
+    def _frame_parts(self, part: int) -> list[int]:
+        """Return the numbers of the frames table's parts that make up an output part."""
+        if not self.whole:
+            return [part]
+        return [
+            number for number, dataset_part in enumerate(self.parts) if dataset_part.index == part
+        ]
+
+    def part(self, number: int) -> InputPart:
+        """Return a part's stable name, and the versions of everything that it is computed from."""
+        frame_parts = self._frame_parts(number)
+        dataset_part = self.parts[frame_parts[0]]
+        inputs = [dataset_part.samples.parts[dataset_part.part]]
+        inputs += [self.frames.parts[frame_part] for frame_part in frame_parts]
+        if self.captions is not None:
+            inputs.append(self.captions.parts[dataset_part.index])
+        if self.decisions is not None:
+            inputs.append(self.decisions.parts[dataset_part.index])
+        # An output part that joins all slices is named after the unsliced part.
+        origin = replace(dataset_part, slices=1).origin if self.whole else dataset_part.origin
+        versions = [part.version for part in inputs]
+        versions += sparse_versions(self.overrides, dataset_part.index)
+        return InputPart(origin, tuple(versions))
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return the clips of an output part, with all columns except the frames themselves."""
+        # One output part may combine several parts of the frames table, from one source part.
+        numbers = self._frame_parts(part)
+        dataset_part = self.parts[numbers[0]]
+        samples = storage.read_table(dataset_part.samples.path(dataset_part.part))
+        rows = pa.concat_tables([self._clips(storage, number, samples) for number in numbers])
+        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
+
+        if self.documents_of is None:
+            errors = without_pack_limits(rows["error"])
+            rows = rows.set_column(rows.column_names.index("error"), "error", errors)
+        if self.captions is not None:
+            rows = _with_captions(rows, storage.read_table(self.captions.path(dataset_part.index)))
+        if self.decisions is not None:
+            kept_ids = read_kept_ids(storage, self.decisions, dataset_part)
+            rows = rows.filter(pc.is_in(rows["sample_id"], kept_ids))
+        if self.documents_of is not None:
+            ids = [doc_id(self.documents_of, TASK, [id_]) for id_ in rows["sample_id"].to_pylist()]
+            rows = rows.append_column("task", pa.repeat(pa.scalar(TASK), len(rows)))
+            rows = rows.append_column("doc_id", pa.array(ids, pa.string()))
+        return rows
+
+    def _clips(self, storage: Storage, number: int, samples: pa.Table) -> pa.Table:
+        """Return the rows of ``samples`` for the clips in part ``number`` of the frames table.
+
+        Each gets the error and version of its frames, and ``_part`` and ``_row`` to locate them.
+        """
+        frames = storage.read_table(without_media(self.frames.path(number)), ["sample_id", "error"])
+        rows = _rows_of_clips(samples, frames)
+        rows = rows.set_column(rows.column_names.index("error"), "error", frames["error"])
+        rows = rows.append_column(FILE_VERSION, row_versions(storage, self.frames, number))
+        rows = rows.append_column("_row", pa.array(range(len(rows)), pa.int64()))
+        return rows.append_column("_part", pa.repeat(pa.scalar(number), len(rows)))
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append each clip's frames as the column ``candidates``, unless `images` is false."""
+        clips = rows.drop_columns(["_row", "_part"])
+        if not self.images:
+            return clips
+
+        type_ = FRAMES.field("candidates").type
+        chunks = []
+        parts = rows["_part"].to_numpy()
+        for part in np.unique(parts):  # The rows are sorted by part, so their order is preserved.
+            positions = rows["_row"].to_numpy()[parts == part].tolist()
+            table = storage.read_rows(self.frames.path(int(part)), positions)
+            chunks += table["candidates"].cast(type_).chunks
+        return clips.append_column("candidates", pa.chunked_array(chunks, type_))
+
+
+def _rows_of_clips(table: pa.Table, clips: pa.Table) -> pa.Table:
+    """Return the table's row for each clip, in the order of the clips."""
+    indices = pc.index_in(clips["sample_id"], table["sample_id"].combine_chunks())
+    assert not indices.null_count, "the tables contain different clips"
+    return table.take(indices)
+
+
+def _with_captions(rows: pa.Table, captions: pa.Table) -> pa.Table:
+    """Join clips with the ``text``, ``transitions`` and ``error`` of their captions."""
+    captions = _rows_of_clips(captions, rows)
+    for name in ("text", "transitions"):
+        rows = rows.append_column(name, captions[name])
+    errors = pc.coalesce(captions["error"], rows["error"])
+    return rows.set_column(rows.column_names.index("error"), "error", errors)
+
+
+def transition_phase(
+    recipe: VideoRecipe,
+    parts: tuple[DatasetPart, ...],
+    frames: TableRecord,
+    overrides: TableRecord | None = None,
+) -> Phase:
+    """Return the phase that captions each clip and the transitions between its selected frames.
+
+    ``parts`` describes how the table ``frames`` is divided. ``overrides`` has corrected captions.
+    """
+    section = recipe.transitions
+    clips = FramesInput(
+        parts,
+        frames,
+        images="candidates" in section.operator.reads,
+        whole=True,
+        overrides=overrides,
+    )
+    return Phase(
+        table=Tables.CAPTIONS.of(recipe.dataset),
+        key="sample_id",
+        schema=CLIP_CAPTIONS,
+        input=clips,
+        num_parts=clips.num_parts,
+        operators=(section.operator,),
+        pool=section.pool,
+        inputs=(*sample_tables(parts), frames, *filter(None, [overrides])),
+    )
+
+
+def clip_document_phase(
+    recipe: VideoRecipe,
+    parts: tuple[DatasetPart, ...],
+    frames: TableRecord,
+    captions: TableRecord,
+    decisions: TableRecord | None,
+) -> Phase:
+    """Return the phase that interleaves each clip's frames and texts into a training document.
+
+    Args:
+        recipe: The dataset's recipe.
+        parts: The sliced parts into which the frames and the documents are divided.
+        frames: The table of selected frames.
+        captions: The table of captions and transition texts.
+        decisions: The decisions of the caption rules, or None if the recipe has no such rules.
+    """
+    inputs = [*sample_tables(parts), frames, captions]
+    if decisions is not None:
+        inputs.append(decisions)
+
+    pool = recipe.documents.pool
+    clips = FramesInput(parts, frames, captions, decisions, documents_of=recipe.dataset)
+    return Phase(
+        table=Tables.DOCUMENTS.of(recipe.dataset),
+        key="doc_id",
+        schema=DOCUMENTS,
+        input=clips,
+        num_parts=clips.num_parts,
+        operators=(ClipDocument(),),
+        pool=pool,
+        inputs=tuple(inputs),
+        spec={"dataset": recipe.dataset},
+        metadata={"level": recipe.documents.level, "dataset": recipe.dataset},
+    )
+
+
+def sample_tables(parts: tuple[DatasetPart, ...]) -> tuple[TableRecord, ...]:
+    """Return the distinct tables of samples from which a dataset's parts come, in order."""
+    record_by_name = {part.samples.table: part.samples for part in parts}
+    return tuple(record_by_name.values())

@@ -1,0 +1,272 @@
+"""The funnel of a dataset: what happened to every sample, and how the scores are distributed.
+
+DuckDB computes all aggregates, so that no table is loaded.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import NamedTuple
+
+import duckdb
+import pyarrow as pa
+
+from nextscale.infra.schema import FORGOTTEN, NO_CLIP, OVERRIDE
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import quote, scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.summary.counts import (
+    NOT_PACKED,
+    count_parts,
+    count_rows,
+    is_large,
+    lost_sql,
+    outcome_tables,
+    tokens_of,
+)
+
+NOT_SAMPLES = ("frames ", "tokens ", "packs ")
+"""Prefixes of funnel steps that do not count samples."""
+BEFORE_RULES = (FORGOTTEN, f"shots:{NO_CLIP}")
+"""The reasons of rejected samples that have no scores, and reach no rule."""
+IS_SCORED = f"status <> 'failed' AND coalesce(reason, '') NOT IN {BEFORE_RULES}"
+"""The SQL condition that a row of the decisions has reached the rules."""
+QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
+MAX_CELL = 100  # Cells of text tables are truncated to this many characters.
+STALE = "note: samples, scores or rules have changed since these decisions: run `nextscale curate`"
+
+
+class Distribution(NamedTuple):
+    """The distribution of a numeric score over the samples that did not fail."""
+
+    column: str
+    low: float | None
+    quantiles: tuple[float, ...]  # The approximate values at `QUANTILES`.
+    high: float | None
+    missing: int
+
+
+class TopicCount(NamedTuple):
+    """The number of samples with one topic, at each step of the selection."""
+
+    topic: str
+    passed: int  # The samples that pass all rules.
+    selected: int  # The samples that remain after balancing.
+    kept: int  # The samples that end up in the dataset.
+    repeats: int  # The total number of uses of the kept samples.
+
+
+def funnel(
+    storage: Storage, dataset: str, con: duckdb.DuckDBPyConnection | None = None
+) -> list[tuple[str, int]]:
+    """Return (step, count) of a dataset in the order of the data flow. Step names are unique.
+
+    The steps are:
+
+        seen                          all samples
+        failed <stage>:<type>         samples with an error before the decisions
+        rejected <rule>               samples for which this rule is the first that they fail
+        selected                      samples that remain after rules and balancing
+        failed later, rejected later  selected samples that a later phase has lost
+        kept                          the remaining samples, as in the view `results`
+        not packed <stage>:<type>     kept samples that are exported, but get no tokens
+        documents                     the documents of the kept samples
+        frames, tokens, packs <name>  the kept frames, the tokens and the packs of each table
+        packs <name> lack <reason>    the documents, with repeats, that do not fit into a pack
+
+    An open DuckDB connection ``con`` is reused. Raises ConfigError if there are no decisions.
+    """
+    rules = [rule.name for rule in snapshot.rules(storage, dataset)]
+    # The first table has the decisions. The later tables follow in order, up to the tokens.
+    tables = outcome_tables(storage, dataset)
+    if is_large(tables[0]):
+        parts = [part.counts for part in count_parts(storage, tables)]
+    else:
+        with nullcontext(con) if con else databases.borrow(storage) as con:
+            parts = [count_rows(con, storage, tables)]
+
+    decisions: Counter[tuple[str, str | None]] = Counter()
+    totals: Counter[str] = Counter()
+    lost: Counter[str] = Counter()
+    first_table: dict[str, int] = {}
+    for counts in parts:
+        for status, reason, count in counts.decisions:
+            decisions[status, reason] += count
+        totals.update(counts.totals)
+        for step, table_index, count in counts.lost:
+            lost[step] += count
+            first_table[step] = min(table_index, first_table.get(step, table_index))
+
+    steps = steps_of(rules, decisions)
+    _, num_selected = steps[-1]
+    # Order the later losses by the first table in which they occur, and then by size.
+    ordered = sorted(lost, key=lambda name: (first_table[name], -lost[name], name))
+    removed = {step: lost[step] for step in ordered if not step.startswith(NOT_PACKED)}
+    steps += removed.items()
+    steps.append(("kept", num_selected - sum(removed.values())))
+    steps += [(step, lost[step]) for step in ordered if step not in removed]
+
+    for record in tables:
+        step = record.table.replace("/", " ", 1)
+        if Tables.DOCUMENTS.includes(record.table):
+            steps.append(("documents", record.num_rows - record.num_failed))
+        elif step.startswith(NOT_SAMPLES):  # The step counts frames or tokens.
+            steps.append((step, totals[record.table]))
+    for packs in packs_of(storage, dataset):
+        step = packs.table.replace("/", " ", 1)
+        steps.append((step, packs.num_rows))
+        for reason, count in sorted(packs.metadata.get("rejected", {}).items()):
+            steps.append((f"{step} lack {reason}", count))
+    return steps
+
+
+def steps_of(
+    rules: Sequence[str], counts: Counter[tuple[str, str | None]]
+) -> list[tuple[str, int]]:
+    """Return the funnel's steps from ``seen`` to ``selected``, with their sample counts.
+
+    Args:
+        rules: The names of the rules, in the order in which they apply.
+        counts: The number of samples for each status and reason of a decision.
+    """
+
+    def most_frequent_first(decision: tuple[str, str | None]) -> tuple[int, str]:
+        _, reason = decision
+        return -counts[decision], reason or ""
+
+    steps = [("seen", sum(counts.values()))]
+    rejected = {}
+    num_selected = 0
+    for status, reason in sorted(counts, key=most_frequent_first):
+        count = counts[status, reason]
+        if status == "failed":
+            steps.append((f"failed {reason}", count))
+        elif status == "rejected":
+            rejected[reason or ""] = count
+        elif status == "kept":
+            num_selected += count
+
+    for reason in (*BEFORE_RULES, OVERRIDE):
+        if reason in rejected:
+            steps.append((f"rejected {reason}", rejected[reason]))
+    for rule in rules:
+        steps.append((f"rejected {rule}", rejected.get(rule, 0)))
+        if f"{rule}:missing" in rejected:
+            steps.append((f"rejected {rule}:missing", rejected[f"{rule}:missing"]))
+    num_dropped = sum(count for reason, count in rejected.items() if reason.startswith("balance:"))
+    if num_dropped:
+        steps.append(("rejected balance", num_dropped))
+    steps.append(("selected", num_selected))
+    return steps
+
+
+def lost_later(storage: Storage, dataset: str) -> str:
+    """Return SQL for the samples that were selected, but are not kept (see `lost_sql`)."""
+    return f"FROM ({lost_sql(storage, outcome_tables(storage, dataset))}) WHERE status <> 'kept'"
+
+
+def is_kept(storage: Storage, dataset: str) -> str:
+    """Return the SQL condition that a row of the dataset's decisions is kept in the end."""
+    lost = f"SELECT sample_id FROM ({lost_later(storage, dataset)})"
+    return f"(status = 'kept' AND sample_id NOT IN ({lost}))"
+
+
+def packs_of(storage: Storage, dataset: str) -> list[TableRecord]:
+    """Return the packs that contain tokens of a dataset, by name."""
+    token_tables = {record.table for record in tokens_of(storage, dataset)}
+    packs = []
+    for name in storage.names(Tables.PACKS):
+        record = records.load_record(storage, Tables.PACKS.of(name))
+        if record is None:
+            continue
+        run = records.run_of(storage, record) or {}
+        if token_tables.intersection(run.get("inputs", ())):
+            packs.append(record)
+    return packs
+
+
+def distributions(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Distribution]:
+    """Return the range, quantiles and missing count of every numeric score, in a single scan."""
+    names = [field.name for field in decided.columns(con) if _is_quantity(field.type)]
+    if not names:
+        return []
+
+    values = ", ".join(
+        f"CASE WHEN isfinite({name}::DOUBLE) THEN {name} END AS {name}"
+        for name in map(quote, names)
+    )
+    # Exact quantiles would hold all values in memory.
+    quantiles_sql = f"approx_quantile(COLUMNS(*), {list(QUANTILES)})"
+    [[num_rows, *row]] = con.execute(
+        f"SELECT count(*), min(COLUMNS(*)), {quantiles_sql}, max(COLUMNS(*)), count(COLUMNS(*)) "
+        f"FROM (SELECT {values} FROM ({decided.scores}) WHERE error IS NULL)"
+    ).fetchall()
+
+    # The row has all minima, then all quantiles, then all maxima, and then all counts.
+    results = []
+    for index, name in enumerate(names):
+        low, quantiles, high, count = row[index :: len(names)]
+        results.append(Distribution(name, low, tuple(quantiles or ()), high, num_rows - count))
+    return results
+
+
+def _is_quantity(type_: pa.DataType) -> bool:
+    """Return whether statistics make sense for a column of this type."""
+    is_number = pa.types.is_integer(type_) or pa.types.is_floating(type_)
+    return is_number and type_ != pa.uint64()  # Columns of uint64 contain hashes.
+
+
+def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]:
+    """Count the samples of the 100 most frequent topics, before and after balancing."""
+    record = records.load_record(decided.storage, Tables.DECISIONS.of(decided.dataset))
+    assert record is not None
+    # `status = 'kept'` holds after balancing. `is_kept` also excludes samples that were lost later.
+    # Samples that only balancing has rejected have passed all rules, so they count as `passed`.
+    counts = con.execute(
+        "SELECT topic, count(*) AS passed, count(*) FILTER (status = 'kept'), "
+        "count(*) FILTER (is_kept), sum(if(is_kept, repeats, 0))::BIGINT "
+        f"FROM (SELECT *, {is_kept(decided.storage, decided.dataset)} AS is_kept "
+        f"FROM {scan(decided.storage, record)}) "
+        "WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:')) "
+        "GROUP BY topic ORDER BY passed DESC, topic LIMIT 100"
+    ).fetchall()
+    return [TopicCount(*row) for row in counts]
+
+
+def funnel_lines(steps: Sequence[tuple[str, int]]) -> list[str]:
+    """Format the funnel as a text table. Sample counts also get their percentage of all samples."""
+    _, num_seen = steps[0]
+    rows = []
+    for step, count in steps:
+        percentage = "" if step.startswith(NOT_SAMPLES) else f"{count / max(num_seen, 1):.1%}"
+        rows.append((step, f"{count:,}", percentage))
+    return text_table(("step", "count", "of seen"), rows)
+
+
+def text_table(
+    heads: Sequence[str], rows: Sequence[Sequence[str]], right: bool = True
+) -> list[str]:
+    """Return the lines of a plain-text table with aligned columns.
+
+    Args:
+        heads: The column headings.
+        rows: The cells. Their whitespace is collapsed, and long cells are truncated.
+        right: Whether to right-align all columns except the first.
+    """
+    table = []
+    for row in (heads, *rows):
+        table.append([" ".join(str(cell).split())[:MAX_CELL] for cell in row])
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+
+    lines = []
+    for cells in table:
+        padded = []
+        for index, (cell, width) in enumerate(zip(cells, widths, strict=True)):
+            padded.append(cell.rjust(width) if right and index > 0 else cell.ljust(width))
+        lines.append("  ".join(padded).rstrip())
+    return lines

@@ -1,0 +1,359 @@
+"""The summary at the end of a run: how many samples were kept, and how to fix major losses."""
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from nextscale.infra.schema import PACK_LIMITS
+from nextscale.infra.sql import catalog, databases
+from nextscale.infra.sql.queries import scan, scan_without_media
+from nextscale.infra.sql.results import ERROR_REASON
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.thresholds import thresholds
+from nextscale.pipelines.engine.progress import format_duration
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.counts import NOT_PACKED
+from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
+from nextscale.pipelines.summary.footage import Footage, sum_footage
+from nextscale.pipelines.summary.funnel import funnel, lost_later
+from nextscale.pipelines.summary.subset import Subset, open_subset
+
+MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
+MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
+MAX_REASONS = 5  # The summary names this many reasons for rejections.
+_LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
+_DOWNLOAD = "these files are damaged or not what their names say: download them again"
+_FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
+    "bad_json": "correct this line of the file",
+    "bad_sidecar": "save captions as UTF-8, as plain text or as JSON with a `caption`",
+    "bad_uri": "use names relative to `path` of the source, or `downloads` for URLs",
+    "missing": "check `path` or `image_folder` of the source and its mount, and run "
+    "`nextscale workspace retry`",
+    "rejected_image": "the column `images` of the scores has the reason for each image",
+    "busy_host": "run `nextscale workspace retry` later",
+    "balance": "change decide.balance",
+    "certificate": "install the package ca-certificates, and run `nextscale workspace retry`",
+    "connection": "check the network, and run `nextscale workspace retry`",
+    "no_caption": "set `caption_column` of the source",
+    "coordinates_cropped": "use a tokenizer with more aspect ratios, or a higher documents.level",
+    "coordinates_lost": "set documents.coordinates, or turn off the cropping of these images",
+    "coordinates_unclear": "set documents.coordinates to `pixels` or `thousandths`, as the dataset "
+    "states, or to `ignore` if the numbers are not positions",
+    "forgotten": "`nextscale forget` has removed them for good: delete them from the source",
+    "no_clip": "use longer videos, or lower clips.shots.min_clip_s",
+    "no_key": "give each row a value in `key_column`, or remove this option",
+    "repeated_key": "choose a `key_column` with unique values, or remove this option",
+    "no_image": "set `image_column` of the source",
+    "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
+    "override": "undo these overrides in `nextscale explore`, or in the file of `overrides`",
+    "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",
+    "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
+    "`nextscale workspace retry`",
+    "too_elongated": "raise documents.max_cropped, if the texts do not describe the edges",
+    "too_few_frames": "lower frames.min_frames (a frame only counts if its objects have changed)",
+    "too_small_for_level": "use larger images, or lower documents.level",
+    "unknown_host": "check the network, and run `nextscale workspace retry`",
+}
+
+
+class _Loss(NamedTuple):
+    """A step of the funnel at which samples failed or were rejected."""
+
+    status: str
+    reason: str
+    num_lost: int
+    num_total: int  # The size of the population.
+    population: str  # Either "samples" or "selected samples".
+
+
+def count_documents(recipe: Recipe) -> int:
+    """Return the number of documents of a dataset that did not fail."""
+    documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
+    return documents.num_rows - documents.num_failed if documents else 0
+
+
+def has_kept_samples(recipe: Recipe) -> bool:
+    """Return whether a curated dataset has a document, or a sample that is kept without one."""
+    if count_documents(recipe):
+        return True
+    return dict(funnel(recipe.storage, recipe.dataset))["kept"] > 0
+
+
+def loss_lines(recipe: Recipe) -> list[str]:
+    """Return the lines that summarise a run: the number of kept samples, and the major losses.
+
+    A reason is reported, with an example and a fix, if it affects more than half of all samples or
+    of the selected samples. If nothing was kept, at least the most frequent reason is reported.
+    """
+    with open_subset(recipe.storage, recipe.dataset) as subset:
+        return _loss_lines(recipe, subset)
+
+
+def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
+    """Build the summary of `loss_lines`. Estimates and examples come from the random subset."""
+    storage = recipe.storage
+    dataset = recipe.dataset
+    steps = funnel(storage, dataset)
+    counts = dict(steps)
+    num_seen = counts["seen"]
+    num_documents = count_documents(recipe)
+    is_empty = not num_documents and not counts["kept"]
+
+    summary = f"{counts['kept']:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
+    lines = [f"no sample of {dataset} was kept" if is_empty else f"{dataset}: {summary}"]
+    footage = sum_footage(recipe, subset)
+    reasons = _footage_lines(footage, subset) if footage else _rule_lines(recipe, steps)
+    lines[0] = "\n  ".join([lines[0], *reasons])
+    lines += _not_packed_lines(recipe, steps)
+    if "page_images" in recipe.media_columns:
+        lines += _image_losses(recipe, subset)
+    lines += _archive_losses(recipe)
+    lines += _lost_overrides(recipe)
+    if num_documents and recipe.modality.with_captioner:
+        lines += _missing_texts(recipe, subset)
+    if num_documents:
+        lines += recipe.remarks
+    lines += _crop_lines(recipe)
+
+    losses = _list_losses(steps)
+    major_losses = [loss for loss in losses if loss.num_lost > loss.num_total / 2]
+    if not major_losses and is_empty:
+        major_losses = losses[:1]
+    for status, reason, num_lost, num_total, population in major_losses:
+        # Search the small subset first, and the whole workspace only if it has no example.
+        example = _example(subset.examples, dataset, reason) or _example(storage, dataset, reason)
+        assert example is not None, f"no sample of {dataset} has the reason {reason}"
+        key, message = example
+        detail = f" ({message[:MAX_MESSAGE]})" if message else ""
+        lines.append(f"{num_lost:,} of {num_total:,} {population} of {dataset} {status}: {reason}")
+        lines.append(f"  example: {key}{detail}")
+        lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
+    return lines
+
+
+def _footage_lines(footage: Footage, subset: Subset) -> Iterator[str]:
+    """Yield the kept seconds of a video dataset, and the reasons that cost the most seconds."""
+
+    def describe(duration_s: float) -> str:
+        return f"{format_duration(duration_s)} ({duration_s / footage.total_s:.1%})"
+
+    total = format_duration(footage.total_s)
+    yield f"kept {describe(footage.kept_s)} of {total} of video{_estimated(subset)}"
+    for loss in footage.losses[:MAX_REASONS]:
+        yield f"{loss.status} {describe(loss.duration_s)}: {loss.reason}"
+    other_s = sum(loss.duration_s for loss in footage.losses[MAX_REASONS:])
+    if other_s:
+        yield f"lost {describe(other_s)} for other reasons"
+    if footage.num_unknown:
+        yield f"failed videos of unknown length: {subset.format(footage.num_unknown)}"
+
+
+def _lost_overrides(recipe: Recipe) -> list[str]:
+    """Return a line for each reason why samples are lost although a person keeps them."""
+    storage = recipe.storage
+    overrides = load_record(storage, Tables.OVERRIDES.of(recipe.dataset))
+    if overrides is None or not overrides.num_rows:
+        return []
+
+    # The view `results` would join all tables of a large dataset.
+    decisions = load_existing(storage, Tables.DECISIONS.of(recipe.dataset))
+    lost = (
+        f"FROM {scan(storage, decisions)} WHERE status <> 'kept' "
+        f"UNION ALL BY NAME ({lost_later(storage, recipe.dataset)})"
+    )
+    with catalog.connect(storage, query="samples") as con:
+        losses = con.execute(
+            f"SELECT status, reason, count(*), min(key) FROM ({lost}) "
+            f"SEMI JOIN (FROM {scan(storage, overrides)} WHERE keep) USING (sample_id) "
+            "JOIN samples USING (sample_id) GROUP BY ALL ORDER BY ALL"
+        ).fetchall()
+    return [
+        f"overrides cannot keep {count:,} of their samples: {reason}\n"
+        f"  example: {key}\n  fix: {_fix(recipe, status, reason, key)}"
+        for status, reason, count, key in losses
+    ]
+
+
+def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:
+    """Return the funnel steps at which samples failed or were rejected, the largest loss first."""
+    _, num_total = steps[0]
+    population = "samples"
+    losses = []
+    for step, count in steps:
+        if step == "selected":  # Later losses are measured against the selected samples.
+            num_total = count
+            population = "selected samples"
+        match = _LOSS.fullmatch(step)
+        if match and count:
+            status, reason = match.groups()
+            losses.append(_Loss(status, reason, count, num_total, population))
+    return sorted(losses, key=lambda loss: loss.num_lost, reverse=True)
+
+
+def _rule_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
+    """Yield the rules that reject the most samples, each with the change that would keep more."""
+    rules = {rule.name: rule for rule in (*recipe.decide.rules, *recipe.caption_rules)}
+    _, num_seen = steps[0]
+    losses = [loss for loss in _list_losses(steps) if loss.reason in rules]
+    for loss in losses[:MAX_REASONS]:
+        line = f"rejected {loss.num_lost:,} ({loss.num_lost / num_seen:.1%}): {loss.reason}"
+        changes = _looser_limits(rules[loss.reason])
+        yield f"{line}. To keep more, {', or '.join(changes)}" if changes else line
+
+
+def _looser_limits(rule: Rule) -> list[str]:
+    """Return in which direction each limit of a rule must move, so that more samples pass."""
+    if rule.top is not None:
+        return ["raise `top`"]
+    limited = [threshold for threshold in thresholds(rule) if threshold.sides]
+    changes = []
+    for threshold in limited:
+        for side in threshold.sides:
+            change = f"{'lower' if side.above else 'raise'} its limit {side.at:g}"
+            changes.append(f"{change} for {threshold.expression}" if len(limited) > 1 else change)
+    return changes
+
+
+def _not_packed_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
+    """Yield a note for each reason why kept samples get no document or no tokens."""
+    num_kept = dict(steps)["kept"]
+    for step, count in steps:
+        if not step.startswith(NOT_PACKED):
+            continue
+        reason = step.removeprefix(f"{NOT_PACKED} ")
+        _, _, type_ = reason.partition(":")
+        fix = _FIXES[type_] if type_ in PACK_LIMITS else "see their `error` in the view `tokens`"
+        yield (
+            f"{count:,} of {num_kept:,} kept samples of {recipe.dataset} are not packed: {reason}\n"
+            f"  This does not affect exports at full size. To pack them, {fix}"
+        )
+
+
+def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
+    """Yield a note on documents without text. They do not fail, so the funnel omits them."""
+    storage = subset.storage
+    captions = load_existing(storage, Tables.CAPTIONS.of(recipe.dataset))
+    documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
+    with databases.borrow(storage) as con:
+        [(count,)] = con.execute(
+            f"SELECT count(*) FROM {scan_without_media(storage, documents)} WHERE error IS NULL "
+            f"AND sample_ids[1] IN (SELECT sample_id FROM {scan(storage, captions)} "
+            "WHERE coalesce(engine, 'none') = 'none')"
+        ).fetchall()
+    if count:
+        yield (
+            f"{subset.format(subset.estimate(count))} of {count_documents(recipe):,} documents of "
+            f"{recipe.dataset} have no given or generated text{_estimated(subset)}: for a model to "
+            f"write it, {recipe.modality.with_captioner}"
+        )
+
+
+def _estimated(subset: Subset) -> str:
+    """Return the remark that labels a number as estimated from a subset, or "" if it is exact."""
+    return "" if subset.is_exact else f" (estimated from {subset})"
+
+
+def _crop_lines(recipe: Recipe) -> list[str]:
+    """Return a note on how many documents have a strongly cropped image, if there are any."""
+    documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
+    if documents is None or recipe.level is None:
+        return []
+    num_cropped, num_checked, _ = strong_crops(recipe.storage, documents, MAX_CROP_PARTS)
+    checked = "checked " if len(documents.parts) > MAX_CROP_PARTS else ""
+    line = (
+        f"{num_cropped:,} of {num_checked:,} {checked}documents of {recipe.dataset} lack more than "
+        f"{STRONG_CROP:.0%} of an image, which their text may describe: see `nextscale report`, "
+        f"or keep them out of packs with documents.max_cropped={STRONG_CROP}"
+    )
+    return [line] if num_cropped else []
+
+
+def _archive_losses(recipe: Recipe) -> Iterator[str]:
+    """Yield a note on each unreadable image archive, whose error no sample would show."""
+    for source in recipe.sources:
+        record = load_record(recipe.storage, Tables.ARCHIVES.of(source.name))
+        if record is None:
+            continue
+        for number, part in enumerate(record.parts):
+            if part.num_failed:
+                errors = recipe.storage.read_table(record.path(number), ["error"])[0].drop_null()
+                for error in errors.to_pylist():
+                    yield f"images of {source.name} are missing: {error['message'][:MAX_MESSAGE]}"
+
+
+def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
+    """Return a note if one reason rejects most images in web documents.
+
+    The funnel does not show this loss, because a page is kept without its rejected images.
+    """
+    with catalog.connect(subset.storage, query="scores") as con:
+        rows = con.execute(
+            "SELECT i.reason, any_value(i.name), count(*) AS n, sum(n) OVER () FROM "
+            "(SELECT unnest(images) AS i FROM scores WHERE list_contains(?, source)) GROUP BY 1",
+            [[source.name for source in recipe.sources]],
+        ).fetchall()
+    return [
+        f"{subset.format(subset.estimate(count))} of {subset.format(subset.estimate(total))} "
+        f"images in documents of {recipe.dataset} rejected{_estimated(subset)}: {reason}\n"
+        f"  example: {name[:MAX_MESSAGE]}\n"
+        f"  fix: {_FIXES.get(reason, 'change the limits of `web_images`')}"
+        for reason, name, count, total in rows
+        if reason is not None and count > total / 2
+    ]
+
+
+def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None] | None:
+    """Return (name, error message) of a sample that was rejected or failed for ``reason``.
+
+    The name is ``<file>#<row>`` for a row of a source table, and otherwise the sample's key.
+    Returns None if no sample has this reason.
+    """
+    # Decisions have a column `reason`. In other tables, the reason is "<stage>:<error type>".
+    decision_reason = "if(starts_with(reason, 'balance:'), 'balance', reason)"
+    decision_kinds = (Tables.DECISIONS, Tables.CAPTION_DECISIONS)
+    kinds = (*decision_kinds, Tables.CAPTIONS, Tables.DOCUMENTS)
+    records = [load_record(storage, kind.of(dataset)) for kind in kinds]
+
+    with catalog.connect(storage) as con:
+        for record in records:
+            if record is None or not record.parts:
+                continue
+            kind = parse_table(record.table).kind
+            id_sql = "sample_ids[1]" if kind == Tables.DOCUMENTS else "sample_id"
+            reason_sql = decision_reason if kind in decision_kinds else ERROR_REASON
+            query = f"SELECT {id_sql} FROM {scan(storage, record)} WHERE {reason_sql} = ? LIMIT 1"
+            samples = con.execute(query, [reason]).fetchall()
+            if samples:
+                [(sample_id,)] = samples
+                sql = (
+                    "SELECT coalesce(table_row, key), failed_message FROM results "
+                    "WHERE (dataset, sample_id) = (?, ?)"
+                )
+                [(key, message)] = con.execute(sql, [dataset, sample_id]).fetchall()
+                return key, message
+    return None
+
+
+def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
+    """Return advice on how to avoid a rejection or failure. ``key`` names an affected sample."""
+    rules = {rule.name: rule for rule in snapshot.rules(recipe.storage, recipe.dataset)}
+    rules |= {rule.name: rule for rule in recipe.caption_rules}
+    # A reason is `<rule>`, `<rule>:missing`, `<stage>:<error type>` or a word such as `balance`.
+    name, _, type_ = reason.partition(":")
+    hint = f"`nextscale explain '{key}' -w {recipe.workspace}` shows all of its values"
+
+    if status == "rejected" and name in rules:
+        rule = rules[name]
+        if type_ == "missing":
+            return f"`{rule.expression}` has no value here, perhaps because of a `gate`; {hint}"
+        action = "raise `top` of" if rule.top else "change"
+        return f"{action} the rule `{rule.keep or name}`; {hint}"
+    no_caption_advice = recipe.modality.without_captions
+    if reason in ("caption:no_caption", "documents:no_text") and no_caption_advice:
+        return f"{_FIXES['no_caption']}, or {no_caption_advice}"
+    return _FIXES.get(type_ or name, hint)

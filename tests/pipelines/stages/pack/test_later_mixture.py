@@ -1,0 +1,174 @@
+"""A later mixture has its own seed, and can exclude the documents of earlier packs.
+
+Every text starts with its number, which the tests decode from the packs.
+"""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.mixtures import mix
+from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.tokenize_offline import text
+from tests.pipelines.projects import command, save_recipe, save_rows
+
+FIRST = [{"packs": "first"}]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(PackTable, "_write_codebook", lambda *_: None)
+
+
+def save_texts(num_texts, **sections):
+    """Write a dataset whose source has four parts. The metadata `n` is a text's number."""
+    part_rows = num_texts // 4
+    for start in range(0, num_texts, part_rows):
+        rows = [{"text": f"{n:03d} is a number.", "n": n} for n in range(start, start + part_rows)]
+        save_rows(f"texts/{start:03d}.jsonl", rows)
+    save_recipe("texts", "jsonl", {"part_files": 1}, media="text", tokenize={}, **sections)
+
+
+def save_mixture(name, component=None, **settings):
+    components = [{"name": "texts", "recipe": "texts.yaml", "share": 1} | (component or {})]
+    tree = {"kind": "mixture", "name": name, "workspace": "workspace", "components": components}
+    tree["packing"] = {"tokens_per_pack": 100}
+    Path(f"{name}.yaml").write_text(json.dumps(tree | settings))
+    return f"{name}.yaml"
+
+
+def packed(name):
+    """Return how often packs contain each text, by its number."""
+    packs = nextscale.open_packs(f"workspace/packs/{name}")
+    documents = (d for i in range(len(packs)) for d in packs[i].documents)
+    return Counter(int(text.load().decode(d.segments[0].ids.tolist())[:3]) for d in documents)
+
+
+def below(number):
+    return {"where": f"(metadata->>'n')::INT < {number}"}
+
+
+def test_mixtures_draw_independently_unless_they_have_the_same_seed():
+    save_texts(400)
+    for name in ("first", "second"):
+        mix(save_mixture(name, num_tokens=800))
+    # A text has 8 tokens. Two draws of 100 out of 400 share 25 texts, with a deviation of 3.8.
+    assert len(packed("first")) == len(packed("second")) == 100
+    assert 13 <= len(packed("first") & packed("second")) <= 37
+
+    for name in ("first", "second"):
+        mix(f"{name}.yaml", {"packing.seed": 7})
+    assert packed("first") == packed("second")
+
+
+def test_a_later_mixture_has_exactly_the_unused_documents():
+    save_texts(40)
+    mix(save_mixture("first", num_tokens=80))
+    mix(save_mixture("second", num_tokens=120, exclude=FIRST))
+    third = save_mixture("third", exclude=[*FIRST, {"packs": "packs/second"}])
+    output = command("pack", third)
+    assert packed("first") + packed("second") + packed("third") == Counter(range(40))
+    assert "40 documents - 25 used before = 15 packed" in output
+    for name in ("second", "third"):
+        assert "no errors found" in command("packs", "verify", f"{name}.yaml")
+
+
+def test_repeats_epochs_and_where_apply_to_the_unused_documents(monkeypatch):
+    # Each of the four source parts is divided into two parts of tokens.
+    monkeypatch.setattr(TextRecipe, "samples_per_part", 5)
+    # Balancing repeats each of the 10 texts with a multiple of 4 three times.
+    by = "((metadata->>'n')::INT % 4 = 0)::VARCHAR"
+    balance = {"by": by, "target": {"true": 0.5, "false": 0.5}, "max_repeats": 3}
+    save_texts(40, decide={"balance": balance})
+    # The first mixture uses all of the source's first part, and some of the second part.
+    mix(save_mixture("first", below(13)))
+    result = mix(save_mixture("second", below(35) | {"max_epochs": 2}, exclude=FIRST))
+    assert len(result.table.components[0].tokens.parts) == 8
+    assert packed("second") == {n: 2 if n % 4 else 6 for n in range(13, 35)}
+    assert result.removals == {"texts": {"where": 5, "used before": 13, "packed": 22}}
+    command("packs", "verify", "second.yaml")
+
+
+def test_a_document_that_earlier_packs_have_rejected_is_not_used():
+    save_texts(8)
+    save_rows("texts/long.jsonl", [{"text": "999" + " word" * 200}])
+    mix(save_mixture("first"))
+    mix(save_mixture("second", exclude=FIRST, packing={"tokens_per_pack": 300}))
+    assert packed("second") == {999: 1}
+
+
+def test_a_later_mixture_is_only_packed_again_if_the_earlier_one_changes():
+    save_texts(20)
+    mix(save_mixture("first", below(5)))
+    second = mix(save_mixture("second", exclude=FIRST)).packs
+    runs = Storage("workspace").names("runs")
+    mix("first.yaml")
+    assert mix("second.yaml").packs == second
+    assert Storage("workspace").names("runs") == runs
+
+    mix(save_mixture("first", below(12)))
+    output = command("packs", "verify", "second.yaml", status=2)
+    assert "packs/second is out of date: it excludes packs/first, which has changed" in output
+    mix("second.yaml")
+    assert packed("second") == Counter(range(12, 20))
+
+
+def test_forgotten_documents_leave_both_mixtures():
+    save_texts(20)
+    mix(save_mixture("first", below(5)))
+    mix(save_mixture("second", exclude=FIRST))
+    command("forget", "texts.yaml", "--where", "metadata->>'n' IN ('2', '7')", "--verify")
+    remaining = Counter(n for n in range(5, 20) if n != 7)
+    assert packed("second") == remaining
+    command("packs", "verify", "second.yaml")
+
+    # The purged plan of the first mixture still names its other documents.
+    assert mix("second.yaml").removals["texts"]["used before"] == 4
+    assert packed("second") == remaining
+    command("packs", "verify", "second.yaml")
+
+
+def test_validation_packs_ignore_exclude():
+    save_texts(40, hold_out=0.3)
+    mix(save_mixture("first", num_tokens=80))
+    mix(save_mixture("second", exclude=[*FIRST, {"packs": "first-validation"}]))
+    held_out = packed("first-validation")
+    assert packed("second-validation") == held_out
+    assert packed("first") + packed("second") + held_out == Counter(range(40))
+    command("packs", "verify", "second-validation", "-w", "workspace")
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ({"packs": "frist"}, "packs/frist does not exist: pack it first"),
+        ({"packs": "second"}, "exclude names second, which this mixture replaces"),
+        ({"packs": "packs/second"}, "exclude names second, which this mixture replaces"),
+        ({"run": "out", "until_step": 1}, "the run out has no trace"),
+        ({}, "needs either `packs` or `run`"),
+        ({"packs": "first", "run": "out"}, "needs either `packs` or `run`"),
+        ({"packs": "first", "until_step": 1}, "`until_step` needs a `run`"),
+    ],
+)
+def test_invalid_exclusions_are_reported_before_any_work(entry, message):
+    save_texts(4)
+    with pytest.raises(ConfigError, match=message):
+        mix(save_mixture("second", exclude=[entry]))
+    assert not Path("workspace/samples").exists()
+
+
+def test_too_few_unused_documents_are_reported():
+    save_texts(8)
+    mix(save_mixture("first", below(6)))
+    with pytest.raises(ConfigError, match="component texts: no selected document remains after"):
+        mix(save_mixture("second", below(6), exclude=FIRST))
+    # The two unused texts have 8 tokens each.
+    with pytest.raises(ConfigError, match="max_epochs 1 allows only 16"):
+        mix(save_mixture("second", num_tokens=40, exclude=FIRST))

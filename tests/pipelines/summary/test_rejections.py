@@ -1,0 +1,111 @@
+"""The last lines of a run, and its exit status."""
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import curate, log_kept_samples
+from nextscale.pipelines.summary.rejections import loss_lines
+from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
+
+
+def keep(condition: str) -> Decide:
+    return Decide(rules=(Rule(name="mine", keep=condition),))
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"decide": keep("width > 9000")}, ["rejected: mine", "change the rule `width > 9000`"]),
+        ({"decide": keep("width > 300")}, ["%): mine. To keep more, lower its limit 300"]),
+        ({"decide": keep("600 > width")}, ["%): mine. To keep more, raise its limit 600"]),
+        (
+            {"decide": keep("(metadata->>'clip')::DOUBLE > 0.3")},
+            ["rejected: mine:missing", "`(metadata->>'clip')::DOUBLE > 0.3` has no value here"],
+        ),
+        (
+            {"decide": Decide(rules=(Rule(name="best", top=0.1, by="clarity"),))},
+            ["rejected: best", "raise `top` of the rule `best`"],
+        ),
+        (
+            {"decide": Decide(), "documents": ImageDocuments(level=1024)},
+            ["not packed: documents:too_small_for_level", "lower documents.level"],
+        ),
+        (
+            {"decide": keep("width < 600"), "documents": ImageDocuments(level=1024)},
+            [" kept samples of mixed are not packed: documents:too_small_for_level"],
+        ),
+    ],
+)
+def test_a_frequent_reason_is_explained(
+    curated: ImageRecipe,
+    curate_here: Callable[[ImageRecipe], None],
+    changes: dict[str, object],
+    expected: list[str],
+) -> None:
+    recipe = replace(curated, **changes)  # type: ignore[arg-type]
+    curate_here(recipe)
+    text = "\n".join(loss_lines(recipe))
+    for part in expected:
+        assert part in text
+
+
+def test_missing_images_of_web_documents_are_reported(tmp_path: Path) -> None:
+    """The documents are kept with their texts, so nobody would notice the loss otherwise."""
+    page = {"texts": ["A cat.", None, None], "images": [None, "a.jpg", "b.jpg"]}
+    (tmp_path / "pages.jsonl").write_text(json.dumps(page))
+    source = {"name": "s", "kind": "jsonl", "path": str(tmp_path)}
+    recipe = build_recipe(
+        {"dataset": "d", "media": "web", "workspace": f"{tmp_path}/w", "sources": [source]}
+    )
+    curate(recipe)
+    kept_line, lost_line, example, fix = "\n".join(loss_lines(recipe)).splitlines()
+    assert kept_line == "d: 1 of 1 samples kept, documents: 1"
+    assert lost_line == "2 of 2 images in documents of d rejected: missing"
+    assert example in ("  example: a.jpg", "  example: b.jpg")
+    assert "check `path`" in fix
+
+
+def test_a_damaged_line_is_located(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text('{"text": "Hello."}\n{"text": "Hel\n[]\n')
+    source = {"name": "s", "kind": "jsonl", "path": str(tmp_path)}
+    recipe = build_recipe(
+        {"dataset": "d", "media": "text", "workspace": f"{tmp_path}/w", "sources": [source]}
+    )
+    curate(recipe)
+    # The two damaged lines start at bytes 19 and 33. Either may be the example.
+    *_, example, fix = loss_lines(recipe)
+    assert (
+        "a.jsonl#19 (byte 19: the line is not JSON" in example or "a.jsonl#33 (byte 33" in example
+    )
+    assert fix == "  fix: correct this line of the file"
+
+
+def test_a_run_that_keeps_no_sample_fails_unless_this_is_allowed(
+    curated: ImageRecipe,
+    curate_here: Callable[[ImageRecipe], None],
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    # A run that keeps samples succeeds. It logs its totals, the rejections, and what is not packed.
+    log_kept_samples(curated)
+    assert exit_status(curated, allow_empty=False) == 0
+    totals_line, *rule_lines, not_packed_line, _ = capsys.readouterr().err.splitlines()
+    assert not_packed_line.endswith("not packed: documents:too_small_for_level")
+    assert all(rule.startswith("  rejected ") for rule in rule_lines)
+    assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", totals_line)
+
+    # No image passes this rule.
+    recipe = replace(curated, decide=keep("width > 9000"))
+    curate_here(recipe)
+    log_kept_samples(recipe)
+    assert exit_status(recipe, allow_empty=False) == NOTHING_KEPT
+    assert exit_status(recipe, allow_empty=True) == 0
+    assert "\nno sample of mixed was kept\n" in capsys.readouterr().err
