@@ -65,7 +65,7 @@ def main(folder: Path, num_rows: int, *, with_packs: bool) -> None:
     from nextscale.infra.sql import catalog
     from nextscale.infra.tables.names import Tables
     from nextscale.pipelines.engine.table import load_existing, materialize
-    from nextscale.pipelines.run import pack_table
+    from nextscale.pipelines.stages.pack.pack import pack_table
 
     recipe = build(folder, [num_rows], with_codes=with_packs)
     listings = "samples/web/_files"  # the record of the samples names those of the template

@@ -33,11 +33,12 @@ from nextscale.infra.cluster import session
 from nextscale.infra.image.pixels import decode, images_of, resize_crop
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.pipelines.engine import on_ray
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.sources.index import index_phase, list_source
-from nextscale.pipelines.stages.score import score as flow
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.tools.commands.cli import show_messages
 
 
@@ -85,11 +86,11 @@ def busy_fraction(folder: Path, name: str, device: Device, unit_rows: int = 256)
     source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
     tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "scores": [group]}
     recipe = build_recipe(tree)
-    [samples] = flow.index_sources(recipe, materialize, None)
+    [samples] = index_sources(Run(recipe))
     dataset = on_ray._dataset if name == "fused" else on_ray._staged_dataset
     with patch.object(on_ray, "_staged_dataset", dataset):
         started_s = time.time()
-        flow.score(recipe, recipe.sources[0], samples)
+        score_source(recipe, recipe.sources[0], samples)
     starts, ends = np.loadtxt(device.log, ndmin=2).T
     share = (ends - starts).sum() / (ends.max() - starts.min())
     whole = (ends - starts).sum() / (time.time() - started_s)

@@ -24,10 +24,11 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import curate, pack_table
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer

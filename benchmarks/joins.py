@@ -24,7 +24,8 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.run import open_run
-from nextscale.pipelines.stages.score.score import index_sources
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 
 SHARD_ROWS = 100_000
 WORDS = "A small boat lies on a beach in the evening, and gulls fly above it. " * 4
@@ -87,7 +88,7 @@ def main(folder: Path, num_rows: int, num_tables: int) -> None:
     peak_bytes = [0]
     threading.Thread(target=watch_memory, args=(peak_bytes,), daemon=True).start()
     with open_run(recipe, "", None, None):
-        [samples] = index_sources(recipe, run, None)
+        [samples] = index_sources(Run(recipe, run))
     print(f"largest process: {peak_bytes[0] / 1e9:.2f} GB")
 
     assert samples.num_rows == num_rows

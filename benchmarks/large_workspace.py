@@ -33,7 +33,7 @@ from nextscale.pipelines.engine.table import Table, TableAction, load_existing, 
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 
 PART_ROWS = 100_000
 NUM_PHOTOGRAPHS = 8

@@ -32,9 +32,9 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
-from nextscale.pipelines.stages.score import score as flow
 from nextscale.pipelines.stages.score.fitted.fit_filter import fit_head
 from nextscale.pipelines.stages.score.fitted.stored import choose_ids, part_paths, vectors_of
+from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.tools.reports.search.search import Searcher
 
 PART_ROWS = 100_000
@@ -194,7 +194,7 @@ def measure_speed(path: str, num_rows: str = "1000000") -> None:
             return record
 
         recipe.scores[1].operators[0].prepare()
-        stored, _ = flow.score(recipe, source, write_synthetic(storage, None, real, rows), run)
+        stored, _ = score_source(recipe, source, write_synthetic(storage, None, real, rows), run)
         pa.set_cpu_count(1)
         _, read_s = timed(lambda: [len(storage.read_table(p)) for p in part_paths([stored])])
         torch.set_num_threads(1)

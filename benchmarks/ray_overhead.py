@@ -35,7 +35,7 @@ from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.score.score import score
+from nextscale.pipelines.stages.score.score import score_source
 
 PER_TAR = 2_000
 SIDE = 128
@@ -99,7 +99,7 @@ def main(images: int = 1_100_000, workers: int = 2, unit_rows: int = 1_024) -> N
                 recipe.storage, index_phase(recipe.storage, source, list_source(source))
             )
             start = time.perf_counter()
-            score(recipe, source, samples)
+            score_source(recipe, source, samples)
             ray_s = time.perf_counter() - start
         driver_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
         storage = Storage(recipe.workspace)

@@ -1,6 +1,6 @@
 """Run a recipe from its sources to a trained model. The entry point is `run`.
 
-    curate  ->  tokenize  ->  pack  ->  train
+A run checks the recipe, runs the DAG of its modality (see `DAGS`), and then trains on the packs.
 
 Runs are incremental: a table is only recomputed where its inputs or parameters have changed. Ray
 starts when a phase would benefit from it. It ends before the training, which can then use all
@@ -12,62 +12,64 @@ computes that table. Afterwards, it removes the table versions that have expired
 
 import logging
 import os
-import pkgutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
-from typing import Literal, NamedTuple, get_args
+from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.catalog_file import CATALOG, write_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, versions
 from nextscale.infra.tables.accounting import Account, charge_to
-from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, hide_table, load_record
+from nextscale.infra.tables.names import Tables, stage_of
+from nextscale.infra.tables.records import TableRecord, hide_table
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.operator import asks_model
-from nextscale.packing.cost import ModelShape
-from nextscale.packing.cost_model import TRAINED, cost_coefficients
+from nextscale.pipelines import conversations, edits, images, texts, videos, web_pages
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.checks.endpoints import (
     check_endpoints,
     prepare_models,
     wait_for_engines,
 )
 from nextscale.pipelines.checks.expensive_results import protect_results
+from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.checks.small_images import describe_small_images
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
+from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.sources.index import Listings, list_sources
-from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
-    calibrate_tokenizer,
-    check_calibration,
-)
-from nextscale.pipelines.stages.extract_codes.extract_codes import (
+from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.web import ConversationRecipe, WebRecipe
+from nextscale.pipelines.sources.index import Listings
+from nextscale.pipelines.stages.context import STEPS, Run, SourcesChangedError, Step
+from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
     update_tokens,
 )
-from nextscale.pipelines.stages.pack.held_out import held_out_table, is_empty, validation_packs
-from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
-from nextscale.pipelines.stages.pack.spec import PackComponent, count_text_ids
-from nextscale.pipelines.stages.pack.write_packs import PackTable, code_dim_of
-from nextscale.pipelines.stages.score.blocked import require_no_blocked_data
-from nextscale.pipelines.stages.score.score import Pipeline
 from nextscale.pipelines.stages.train.train import train_config, train_packs
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.summary.result import RunResult
 from nextscale.pipelines.summary.subset import save_summary
-from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)
 
-Step = Literal["curate", "tokenize", "pack", "train"]
-STEPS: tuple[Step, ...] = get_args(Step)
+
+DAGS: dict[type[Recipe], Callable[[Run[Any]], None]] = {
+    ImageRecipe: images.build,
+    VideoRecipe: videos.build,
+    PairRecipe: edits.build,
+    TextRecipe: texts.build,
+    WebRecipe: web_pages.build,
+    ConversationRecipe: conversations.build,
+}
+"""The DAG for each class of recipes. A subclass uses the DAG of its base class."""
 
 
 class RunPlan(NamedTuple):
@@ -183,70 +185,32 @@ def _update_tables(
     identifies the recipe in error messages.
     """
     tables: dict[str, TableRecord] = {}
+    current_stage = ""
 
     def update(storage: Storage, table: Table) -> TableRecord:
         """Compute a table if it is outdated, and add its record to ``tables``."""
+        nonlocal current_stage
         confirm_lease()
+        stage = stage_of(table.table, (record.table for record in table.inputs))
+        if stage != current_stage:
+            logger.info(stage)  # This is the heading of the progress lines that follow.
+            current_stage = stage
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 
-    previous_documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
-    documents = curate(recipe, update, listings)
-    if "tokenize" in steps and documents != previous_documents:
-        # Source files may have changed while they were being read.
-        current_listings = list_sources(recipe.sources)
-        if current_listings != listings:
-            documents = curate(recipe, update, current_listings)
-    require_no_blocked_data(recipe, name)
-    update_held_out(recipe, documents, update)
-
-    # Existing packs need an update even if no document is left, because their content is outdated.
-    has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
-    has_documents = documents.num_failed < documents.num_rows
-    if "tokenize" in steps and (has_packs or has_documents):
-        if not recipe.storage.exists(CATALOG):  # Analysts need not wait for a first tokenization.
-            write_catalog(recipe.storage)
-        # For a `latent` tokenizer, warn if its calibration fits badly, or fit a missing one.
-        check_calibration(recipe, documents)
-        calibrate_tokenizer(recipe, documents)
-        tokens = update_tokens(recipe, documents, update)
-        if "pack" in steps:
-            update_packs(recipe, tokens, update)
+    try:
+        run_dag(
+            Run(recipe, update, listings, steps, watches_sources="tokenize" in steps, name=name)
+        )
+    except SourcesChangedError as changed:
+        run_dag(Run(recipe, update, changed.listings, steps, name=name))
     return tables
 
 
-def update_held_out(recipe: Recipe, documents: TableRecord, run: TableAction) -> None:
-    """Select the samples to hold out for validation. Call this whenever the documents change.
-
-    ``run`` is applied to the table of held-out samples, and is normally `materialize`.
-    """
-    if not recipe.hold_out:
-        # Mixtures would otherwise still apply the table of an earlier run.
-        hide_table(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
-    elif documents.num_rows:  # Samples without a document are also split, for exports.
-        run(recipe.storage, held_out_table(recipe))
-
-
-def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: TableAction) -> None:
-    """Update the training packs and the validation packs.
-
-    ``tokens`` contains the token table, followed by its noise variants. ``run`` is applied to each
-    pack table, and is normally `materialize`.
-    """
-    packs = pack_table(recipe, *tokens)
-    run(recipe.storage, packs)
-    validation = validation_packs(recipe.validation_name, packs)
-    if recipe.hold_out and not is_empty(recipe.storage, validation):
-        run(recipe.storage, validation)
-        return
-
-    # Earlier validation packs contain documents that are now trained on.
-    hide_table(recipe.storage, validation.table)
-    if recipe.hold_out:
-        logger.warning(
-            f"  warning: hold_out is {recipe.hold_out}, which selects none of the documents, so "
-            "there are no validation packs: raise it if you need them"
-        )
+def run_dag(run: Run[Recipe]) -> None:
+    """Pass a run through the DAG of its recipe's modality."""
+    build = next(DAGS[class_] for class_ in type(run.recipe).__mro__ if class_ in DAGS)
+    build(run)
 
 
 def open_session(
@@ -311,22 +275,15 @@ def log_kept_samples(recipe: Recipe) -> None:
         logger.warning(line)
 
 
-def pipeline_of(recipe: Recipe) -> Pipeline[Recipe]:
-    """Return the pipeline that turns samples of the recipe's modality into documents."""
-    pipeline: Pipeline[Recipe] = pkgutil.resolve_name(recipe.modality.pipeline)
-    return pipeline
-
-
 def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
     """Validate a recipe's rules, sources and endpoints, and return what a run would compute.
 
     With ``with_tokens``, the tokenizer and the token tables are included. Raises ConfigError.
     """
-    pipeline = pipeline_of(recipe)
-    pipeline.check_rules(recipe)
+    check_rules(recipe)
     if with_tokens and recipe.tokenize is not None:  # The check may download weights.
         check_weights([recipe.tokenize.operator])
-    listings = pipeline.check_inputs(recipe)
+    listings = check_inputs(recipe)
     outdated = outdated_tables(recipe, listings, with_tokens)
     check_endpoints(recipe, outdated)
     return RunPlan(listings, outdated)
@@ -343,7 +300,14 @@ def curate(
             without computing them.
         listings: The files of the sources, if they have already been listed.
     """
-    return pipeline_of(recipe).curate(recipe, run, listings)
+    records = []
+
+    def update(storage: Storage, table: Table) -> TableRecord:
+        records.append(run(storage, table))
+        return records[-1]
+
+    run_dag(Run(recipe, update, listings))
+    return records[-1]  # Without steps, the documents are the last table.
 
 
 def compare_recipe(
@@ -385,55 +349,3 @@ def require_pools(
         count_workers(f"{section}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
     wait_for_engines(recipe, outdated)
     prepare_models(outdated)
-
-
-def _trained_shape(recipe: Recipe, tokens: TableRecord) -> ModelShape:
-    """Return the shape of the model that the recipe's ``train`` section trains on these tokens."""
-    settings = train_config(recipe)
-    assert settings is not None  # The recipe has been validated.
-    if settings.initialise_from is not None:
-        from nextscale.trainer.pretrained import with_initial_shape  # This imports PyTorch.
-
-        settings = with_initial_shape(settings)
-
-    vocabulary = vocabulary_of(tokens)
-    if settings.restrict_text_vocabulary:
-        vocabulary = replace(vocabulary, text_size=count_text_ids(recipe.storage, tokens))
-    is_latent = isinstance(recipe.tokenizer, Latent)
-    return settings.model.shape(vocabulary, code_dim_of(recipe.tokenizer), is_latent)
-
-
-def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:
-    """Describe a dataset's packs, balanced by the recipe's cost model, without writing them."""
-    pack = recipe.pack
-    assert pack is not None
-
-    shape = _trained_shape(recipe, tokens) if pack.cost_model == TRAINED else None
-    coefficients = cost_coefficients(
-        pack.cost_model, vocabulary_of(tokens), pack.checkpointing, shape
-    )
-
-    # The decisions and the held-out samples determine which documents are packed, and how often.
-    kinds = ["decisions"]
-    if recipe.caption_rules:
-        kinds.append("caption_decisions")
-    records = [load_record(recipe.storage, f"{kind}/{recipe.dataset}") for kind in kinds]
-    decisions = tuple(record for record in records if record is not None)
-
-    held_out_record = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
-    held_out = (held_out_record,) if held_out_record is not None and recipe.hold_out else ()
-
-    name = recipe.tokens_name
-    component = PackComponent(
-        name, tokens, noise_variants, decisions, pack.repeats, held_out=held_out
-    )
-    return PackTable(
-        name,
-        (component,),
-        pack.packing,
-        coefficients,
-        pack.slicing,
-        tokenizer=recipe.tokenizer,
-        append=pack.mode == "append",
-        outdated=pack.outdated,
-    )

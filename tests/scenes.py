@@ -9,7 +9,8 @@ from PIL import Image
 
 import nextscale
 from nextscale.examples.demo import shapes
-from nextscale.pipelines.run import curate, pipeline_of
+from nextscale.pipelines.checks.columns import check_rules
+from nextscale.pipelines.run import curate
 
 HOSTILE = '<img src=x onerror="document.title=1"> </script> & "quoted"'
 EMBEDDING = {"use": "image_embedding", "batch_rows": 2}  # small parts need little padding
@@ -55,7 +56,7 @@ def curate_scenes(*groups: dict, **sections: object) -> nextscale.Recipe:
     }
     Path("scenes.yaml").write_text(yaml.safe_dump(tree | sections))
     recipe = nextscale.load_recipe("scenes.yaml")
-    pipeline_of(recipe).check_rules(recipe)
+    check_rules(recipe)
     curate(recipe)
     return recipe
 

@@ -29,10 +29,10 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
-from nextscale.pipelines.run import pipeline_of
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import find_modality
@@ -112,7 +112,7 @@ def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
         return
     # `BASE` adds the required keys to examples that show only some sections.
     recipe = build_recipe(BASE | tree)
-    pipeline_of(recipe).check_rules(recipe)
+    check_rules(recipe)
 
 
 @pytest.mark.parametrize("page", RUN_PAGES, ids=str)

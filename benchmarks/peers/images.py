@@ -75,8 +75,8 @@ def curate_with(folder: str, *operators: Any) -> Work:
     from nextscale.pipelines.engine.table import materialize
     from nextscale.pipelines.recipes.images import ImageRecipe
     from nextscale.pipelines.recipes.recipe import ScoreGroup
+    from nextscale.pipelines.run import curate
     from nextscale.pipelines.sources.source import Source
-    from nextscale.pipelines.stages.recaption.images import curate
 
     class Decided(Exception):  # noqa: N818
         pass

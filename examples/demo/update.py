@@ -4,7 +4,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import Step, run
+from nextscale.pipelines.run import run
+from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.stages.train.train import train_packs, train_state
 from nextscale.pipelines.tools.reports.report import write_report
 

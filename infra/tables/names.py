@@ -3,6 +3,7 @@
 This module lists all kinds of tables. No other code should compose or split their paths.
 """
 
+from collections.abc import Iterable
 from enum import StrEnum, auto
 from typing import NamedTuple
 
@@ -75,6 +76,35 @@ class TableName(NamedTuple):
 def parse_table(table: str) -> TableName:
     """Split the name of a table, such as ``scores/photos/heuristics``, or the path of its file."""
     return TableName(*table.split("/")[:3])
+
+
+STAGES = {
+    "index_sources": (Tables.ARCHIVES, Tables.JOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES),
+    "split_into_clips": (Tables.DURATIONS, Tables.CUTS, Tables.SHOTS),
+    "score": (
+        Tables.SCORES,
+        Tables.OVERRIDES,
+        Tables.FILTERS,
+        Tables.REFERENCE_IMAGES,
+        Tables.REFERENCE_TEXTS,
+    ),
+    "deduplicate": (Tables.DUPLICATES,),
+    "filter_and_resample": (Tables.DECISIONS,),
+    "select_frames": (Tables.FRAMES,),
+    "recaption": (Tables.INHERITED_CAPTIONS, Tables.CAPTIONS, Tables.CAPTION_DECISIONS),
+    "build_documents": (Tables.DOCUMENTS, Tables.HELD_OUT),
+    "extract_codes": TOKENIZING,
+    "pack": (Tables.PACKS, Tables.COMPONENT_DECISIONS),
+}
+"""The kinds of tables that each stage of the DAGs writes, by the name of the stage's function."""
+
+
+def stage_of(table: str, inputs: Iterable[str] = ()) -> str:
+    """Return the stage that writes a table from the tables ``inputs``, or else the table's kind."""
+    if Tables.SAMPLES.includes(table) and any(map(Tables.SHOTS.includes, inputs)):
+        return "split_into_clips"
+    kind = parse_table(table).kind
+    return next((stage for stage, kinds in STAGES.items() if kind in kinds), kind)
 
 
 PINS = "_pins"

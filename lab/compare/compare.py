@@ -38,12 +38,13 @@ from nextscale.lab.compare.trainings import (
 )
 from nextscale.lab.compare.union import Union, find_unions, select_documents
 from nextscale.lab.compare.variants import Variant, load_experiment
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
 from nextscale.pipelines.engine.session import count_workers, default_gpus, start_ray
 from nextscale.pipelines.engine.tasks import as_ray_task
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, open_run, open_session, pipeline_of, require_pools, run
+from nextscale.pipelines.run import check, open_run, open_session, require_pools, run
 
 logger = logging.getLogger(__name__)
 
@@ -149,7 +150,7 @@ def _prepare_run(
     for variant in variants:
         mixed_in_recipes |= {recipe.dataset: recipe for recipe, _ in variant.mixed}
         try:
-            pipeline_of(variant.recipe).check_rules(variant.recipe)
+            check_rules(variant.recipe)
         except ConfigError as error:
             raise ConfigError(f"variant `{variant.name}`: {error}") from None
 

@@ -20,7 +20,7 @@ _RESERVED = ("status", "reason", "repeats", "similarity", "place")
 class Learned:
     """Write a score from 0 to 1 to the column ``name``, with a linear classifier on the embedding.
 
-    Each run fits the classifier to the current labels (`pipelines.stages.score.fitted.fit_filter`). A
+    Each run fits the classifier to the current labels (`stages.score.fitted.fit_filter`). A
     person's label from ``nextscale explore`` takes precedence over the condition ``labels``. With
     too few labels, the score is null. Raises ConfigError for invalid parameters.
     """

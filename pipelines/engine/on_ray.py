@@ -36,6 +36,7 @@ from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.infra.networks.memory import limit_batch_rows, max_batch_rows, release_models
 from nextscale.infra.plugins import code_versions, require_versions
 from nextscale.infra.store.fence import call_fenced, fenced
+from nextscale.infra.tables.names import stage_of
 from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
@@ -139,7 +140,7 @@ def _summaries(
         try:
             dataset = make_dataset(sized, reference, round_units)
             # Ray's dashboard shows this name. A slash would break the path of its log file.
-            dataset.set_name(table.replace("/", "-"))
+            dataset.set_name(f"{stage_of(table)}-{table}".replace("/", "-"))
             for summary in dataset.iter_rows():
                 num_lost_rounds = 0
                 for error in summary["errors"]:

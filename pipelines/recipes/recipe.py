@@ -32,7 +32,7 @@ from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
-from nextscale.infra.tables.names import VALIDATION_SUFFIX
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables
 from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.inner_references import InnerReferences
@@ -537,6 +537,11 @@ class Recipe:
     def media_phase(self) -> Downloads | Generate | None:
         """The phase that writes images to the workspace, if any."""
         return self.downloads or self.generate
+
+    @property
+    def index_kind(self) -> Tables:
+        """The kind of table that lists a source. Links are not samples yet."""
+        return Tables.LINKS if self.media_phase else Tables.SAMPLES
 
     def _check_hold_out(self) -> None:
         """Raise ConfigError if the settings of the validation split are invalid."""

@@ -5,6 +5,7 @@ from typing import Any, ClassVar
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES
+from nextscale.infra.tables.names import Tables
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
@@ -133,6 +134,10 @@ class VideoRecipe(Recipe):
     @property
     def level(self) -> int:
         return self.documents.level
+
+    @property
+    def index_kind(self) -> Tables:
+        return Tables.SAMPLES if self.clips.shots is None else Tables.VIDEOS
 
     @property
     def caption_rules(self) -> tuple[Rule, ...]:

@@ -85,3 +85,9 @@ def dataset_parts(
                 )
             index_in_dataset += 1
     return tuple(parts)
+
+
+def sample_tables(parts: tuple[DatasetPart, ...]) -> tuple[TableRecord, ...]:
+    """Return the distinct tables of samples from which a dataset's parts come, in order."""
+    record_by_name = {part.samples.table: part.samples for part in parts}
+    return tuple(record_by_name.values())

@@ -519,10 +519,7 @@ class Modality(ABC):
     name: str  # The value of `media` in recipes and in the table `samples`.
     plural: str  # The name on the command line, as in `nextscale init images`.
     heading: str  # The heading above the samples in the report.
-    # The `Recipe` class and the `Pipeline` are given as import paths, because they are in higher
-    # layers and slow to import.
-    recipe: str
-    pipeline: str
+    recipe: str  # The import path of the `Recipe` class, which is in a higher layer.
 
     kinds: tuple[str, ...]  # The kinds of sources that can contain this modality.
     # The type that a custom reader returns for a sample, or None if custom readers are unsupported.

@@ -31,7 +31,7 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.mixtures import check_mixture
+from nextscale.pipelines.mixing.checks import check_mixture
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -39,7 +39,7 @@ from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.pack.mixture import dataset_of, load_component, mixture_table
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.stages.score.score import score
+from nextscale.pipelines.stages.score.score import score_source
 from tests.chat_server import chat_server, completion
 
 HEURISTICS = default_scores()[0]
@@ -185,7 +185,7 @@ def score_here() -> Callable[[Recipe], None]:
         [source] = recipe.sources
         samples = records.load_record(recipe.storage, f"samples/{source.name}")
         assert samples is not None
-        score(recipe, source, samples, materialize)
+        score_source(recipe, source, samples, materialize)
 
     return make
 

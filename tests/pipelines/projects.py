@@ -9,6 +9,9 @@ import numpy as np
 from PIL import Image
 
 import nextscale
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.split_into_clips.split_into_clips import split_into_clips
 from nextscale.pipelines.tools.commands.cli import main
 
 HASHES = {"name": "hashes", "operators": ["perceptual_hash"]}
@@ -72,3 +75,9 @@ def exported_texts(folder="export", split="train"):
 def export(recipe, folder="export"):
     command("curate", recipe)
     command("export", recipe, "--format", "folder", "--output", folder)
+
+
+def index_clips(recipe):
+    """Run the DAG for videos up to the clips, and return each source's table."""
+    run = Run(recipe)
+    return split_into_clips(run, index_sources(run))

@@ -17,9 +17,9 @@ from nextscale.infra.tables.records import load_record
 from nextscale.operators.web import http_images
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.run import check, pack_table
-from nextscale.pipelines.stages.build_documents.edits import curate
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.commands.cli import main
 from tests.misbehaving_server import Server, misbehaving_server
 

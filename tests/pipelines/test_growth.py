@@ -19,7 +19,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources import index
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.tools.commands.cli import main
 
 WORDS = "These words describe a harbour in the early morning, before the first boats leave."

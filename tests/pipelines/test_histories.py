@@ -18,9 +18,10 @@ from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import remove_unused
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import curate, pack_table
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import compact
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import PENDING, load_pending, select_samples

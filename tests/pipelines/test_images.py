@@ -15,6 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.text_in_image import TextInImage
 from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
@@ -23,8 +24,8 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.run import check as check_recipe
+from nextscale.pipelines.run import curate as run_curate
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.recaption import images
 
 SMALL = Rule(name="small", keep="least(width, height) >= 256")
 SHARPEST = Rule(name="sharpest", top=0.8, by="clarity")
@@ -69,7 +70,7 @@ def make_recipe(workspace: Path, folder: Path, **changes: Any) -> ImageRecipe:
 def curate() -> Callable[[ImageRecipe], None]:
     def check_and_run(recipe: ImageRecipe) -> None:
         check_recipe(recipe)
-        images.curate(recipe, run=materialize)
+        run_curate(recipe, run=materialize)
 
     return check_and_run
 
@@ -236,8 +237,8 @@ def test_a_prompt_may_only_name_scores_that_an_operator_writes(
     with pytest.raises(
         ConfigError, match="a prompt names `ocr_text`, which no operator of `scores`"
     ):
-        images.check_rules(recipe)
+        check_rules(recipe)
 
     # `TextInImage` writes `ocr_text`, so the same prompt is now accepted.
     ocr = ScoreGroup(name="ocr", operators=(TextInImage(),))
-    images.check_rules(dataclasses.replace(recipe, scores=(heuristics(), ocr)))
+    check_rules(dataclasses.replace(recipe, scores=(heuristics(), ocr)))

@@ -18,7 +18,7 @@ from nextscale.pipelines.recipes.load import load_recipe, recipe_class
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.schema import recipe_schema
 from nextscale.pipelines.recipes.texts import TextRecipe
-from nextscale.pipelines.run import check, pipeline_of
+from nextscale.pipelines.run import DAGS, check
 from nextscale.pipelines.sources.modalities.texts import Texts
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
@@ -116,7 +116,7 @@ def test_the_registration_recipe_and_starter_of_a_modality_agree(modality: Modal
     assert MODALITIES[modality.name].endswith(f":{type(modality).__name__}")
     assert class_.media == modality.name
     # An uninitialised recipe is enough to look up the pipeline.
-    assert callable(pipeline_of(object.__new__(class_)).curate)
+    assert class_ in DAGS
     # The starter recipe names its modality in a line "media: ...". The default is image.
     starter_media = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
     assert (starter_media or ["image"]) == [modality.name]

@@ -16,9 +16,9 @@ from nextscale.infra.sql import catalog
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import check, pack_table
-from nextscale.pipelines.stages.build_documents.edits import curate
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from tests.pipelines.as_large import check_as_large

@@ -1,5 +1,7 @@
 """Pools are checked before any work, and files may change during it."""
 
+import ast
+import inspect
 import io
 import json
 import shutil
@@ -12,15 +14,17 @@ from nextscale.infra.errors import ConfigError, WorkspaceBusyError
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.records import load_record, runs_of
+from nextscale.infra.tables.names import STAGES, stage_of
+from nextscale.infra.tables.records import Part, TableRecord, load_record, runs_of
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines import run
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, Vllm
-from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.recipe import Pack
-from nextscale.pipelines.run import curate, outdated_tables, require_pools
+from nextscale.pipelines.run import DAGS, curate, outdated_tables, require_pools
+from nextscale.pipelines.stages.extract_codes import extract_codes
 
 
 @pytest.mark.integration
@@ -39,16 +43,19 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
     replacements = iter(["coffee.png", "chelsea.png"])
     tokenized = []
 
-    def curate_and_replace(*arguments):
-        documents = curate(*arguments)
-        shutil.copy(photos / next(replacements), source / "a.png")
-        return documents
+    def materialize_and_replace(storage, table):
+        record = materialize(storage, table)
+        if table.table == "documents/d":
+            shutil.copy(photos / next(replacements), source / "a.png")
+        return record
 
     shutil.copy(photos / "astronaut.png", source / "a.png")
     # The image is replaced after each curation. Tokenization only records the documents it gets.
     monkeypatch.setattr(run, "outdated_tables", lambda *_: [])
-    monkeypatch.setattr(run, "curate", curate_and_replace)
-    monkeypatch.setattr(run, "update_tokens", lambda _, record, __: tokenized.append(record) or [])
+    monkeypatch.setattr(run, "materialize", materialize_and_replace)
+    monkeypatch.setattr(
+        extract_codes, "update_tokens", lambda _, record, __: tokenized.append(record) or []
+    )
     storage = Storage(run.run(build_recipe(recipe)).workspace)
     [document] = storage.read_table(tokenized[0].path(0)).to_pylist()
     # The first image was square and would be 256 pixels wide, so this is a replacement.
@@ -158,3 +165,31 @@ def test_recipes_built_in_python_are_validated_and_normalised(texts, tmp_path, m
     monkeypatch.chdir(tmp_path)
     [source] = replace(recipe, sources=[{"name": "a", "kind": "parquet", "path": "rows"}]).sources
     assert (source.media, source.path) == ("text", str(tmp_path / "rows"))
+
+
+@pytest.mark.parametrize("build", DAGS.values(), ids=lambda build: build.__module__)
+def test_a_dag_is_a_straight_list_of_the_stages_that_messages_name(build):
+    [function] = ast.parse(inspect.getsource(build)).body
+    calls = [statement.value for statement in function.body[1:]]  # The first is the docstring.
+    names = [call.func.id for call in calls]
+    assert names == [stage for stage in STAGES if stage in names]
+    for name in names:
+        # Each stage has a file or a folder of its name.
+        assert build.__globals__[name].__module__.split(".")[2:4] == ["stages", name]
+
+
+@pytest.mark.parametrize("name", ["demo", "demo_clips", "edits", "texts", "web_documents"])
+def test_each_table_is_labelled_with_the_stage_that_writes_it(name):
+    recipe = load_recipe(name, {"clips.shots": {}} if name == "demo_clips" else {})
+    listings = {source.name: [] for source in recipe.sources}
+    labels = []
+
+    def describe(storage, table):
+        callers = [frame.function for frame in inspect.stack(0)]
+        stage = callers[callers.index("build") - 1]
+        labels.append((stage, stage_of(table.table, [record.table for record in table.inputs])))
+        return TableRecord(table.table, "", "", "", parts=(Part(file="", num_rows=0),))
+
+    curate(recipe, describe, listings)
+    assert len(set(labels)) >= 4
+    assert all(stage == label for stage, label in labels)

@@ -20,9 +20,8 @@ from nextscale.pipelines.engine.status import Comparison, state_of
 from nextscale.pipelines.engine.table import materialize, stored
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
-from nextscale.pipelines.run import check, compare_recipe
-from nextscale.pipelines.stages.build_documents import texts as text_pipeline
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.run import check, compare_recipe, curate
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.summary import funnel
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.reports.stats import stats_lines
@@ -146,7 +145,7 @@ def test_jsonl_and_parquet_rows_become_tokens_with_loss_on_responses(
     recipe = make_recipe(tmp_path / "ws", texts, documents={"loss_on": "responses"})
     storage = recipe.storage
     check(recipe)
-    [phase] = token_phases(recipe, text_pipeline.curate(recipe))
+    [phase] = token_phases(recipe, curate(recipe))
     # Each valid or damaged row has its expected status and reason.
     assert results(storage) == expected_ends(texts)
 
@@ -159,7 +158,7 @@ def test_jsonl_and_parquet_rows_become_tokens_with_loss_on_responses(
 
     # Another run does not compute anything, and every table is complete.
     earlier_runs = storage.names("runs")
-    [phase] = token_phases(recipe, text_pipeline.curate(recipe))
+    [phase] = token_phases(recipe, curate(recipe))
     assert materialize(storage, phase) == tokens
     assert storage.names("runs") == earlier_runs
     states = [state_of(recipe.storage, t) for t in compare_recipe(recipe, with_tokens=False)]
@@ -209,7 +208,7 @@ def local(texts: Path, tmp_path_factory: pytest.TempPathFactory) -> TextRecipe:
     """The recipe with all of its tables. Do not change them."""
     recipe = make_recipe(tmp_path_factory.mktemp("local"), texts)
     with this_process():
-        text_pipeline.curate(recipe, run=materialize)
+        curate(recipe, run=materialize)
     return recipe
 
 
@@ -223,7 +222,7 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path) -> None:
         decide={"rules": [{"name": "copy", "keep": "NOT near_text_duplicate"}]},
     )
     check(recipe)
-    text_pipeline.curate(recipe, run=materialize)
+    curate(recipe, run=materialize)
     outcomes = results(recipe.storage)
     # The 24 English texts, which follow the 6 Parquet rows, differ only in their last word.
     similar_outcomes = [outcomes[key] for key in list(expected_ends(texts))[6:30]]
@@ -264,7 +263,7 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(texts: Path, tmp_pat
 
     def recomputed_tables(recipe: TextRecipe) -> list[str]:
         computed_tables.clear()
-        text_pipeline.curate(recipe, run=run)
+        curate(recipe, run=run)
         return list(computed_tables)
 
     # Both sources have samples and scores. The dataset has duplicates, decisions and documents.

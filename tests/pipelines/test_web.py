@@ -20,9 +20,9 @@ from nextscale.pipelines.engine.status import Comparison, state_of
 from nextscale.pipelines.engine.table import materialize, stored
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.web import WebRecipe
-from nextscale.pipelines.run import check, compare_recipe, pack_table
-from nextscale.pipelines.stages.build_documents.web import curate
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.run import check, compare_recipe, curate
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from tests.pipelines.as_large import check_as_large
 from tests.pipelines.conftest import this_process
 

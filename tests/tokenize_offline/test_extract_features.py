@@ -8,7 +8,7 @@ import pytest
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate, run
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases, update_tokens
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases, update_tokens
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.status import status
 from nextscale.pipelines.tools.workspace.verify.verify import verify_packs

@@ -25,7 +25,7 @@ from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction, Encoded
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

@@ -25,7 +25,6 @@ class Conversations(Chats, Interleaved):
     plural = "conversations"
     heading = "Conversations"
     recipe = "nextscale.pipelines.recipes.web:ConversationRecipe"
-    pipeline = "nextscale.pipelines.stages.build_documents.web:PIPELINE"
     example = "messages"
     split_key_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
 

@@ -64,7 +64,6 @@ class Images(Modality):
     plural = "images"
     heading = "Images"
     recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
-    pipeline = "nextscale.pipelines.stages.recaption.images:PIPELINE"
     example = "image"
     # The scores of an image take 6 kB, and one task merges a part. A tar often has 10,000 images.
     files_per_part = 4

@@ -46,7 +46,6 @@ class Pairs(Modality):
     plural = "pairs"
     heading = "Pairs"
     recipe = "nextscale.pipelines.recipes.pairs:PairRecipe"
-    pipeline = "nextscale.pipelines.stages.build_documents.edits:PIPELINE"
     example = "edit"
     kinds = ("pairs", "folder", "webdataset", *TABLE_KINDS)
     columns_line = "columns: {images: [INPUT, OUTPUT], instruction: TEXT}"

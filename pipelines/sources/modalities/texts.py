@@ -149,7 +149,6 @@ class Texts(Chats):
     plural = "texts"
     heading = "Texts"
     recipe = "nextscale.pipelines.recipes.texts:TextRecipe"
-    pipeline = "nextscale.pipelines.stages.build_documents.texts:PIPELINE"
     kinds: tuple[str, ...] = (*TABLE_KINDS, "folder", "webdataset")
     suffixes = frozenset({"txt", "md"})
     custom_type: type | None = Mapping

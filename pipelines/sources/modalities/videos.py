@@ -43,7 +43,6 @@ class Videos(Modality):
     plural = "videos"
     heading = "Clips"
     recipe = "nextscale.pipelines.recipes.videos:VideoRecipe"
-    pipeline = "nextscale.pipelines.stages.select_frames:PIPELINE"
     example = "clip"
     kinds = ("folder", "webdataset", *TABLE_KINDS)
     settings = ("video_stream",)

@@ -103,7 +103,6 @@ class WebDocuments(Interleaved):
     plural = "web"
     heading = "Documents"
     recipe = "nextscale.pipelines.recipes.web:WebRecipe"
-    pipeline = "nextscale.pipelines.stages.build_documents.web:PIPELINE"
     example = "messages"
     is_crawled = True
     columns_line = "texts_column: COLUMN"

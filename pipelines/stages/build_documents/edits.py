@@ -1,7 +1,4 @@
-"""The pipeline that `nextscale curate` runs for recipes with `media: pair` (paper, section 5.3).
-
-pairs -> samples -> scores -> decisions -> documents with condition images
-"""
+"""The stage `build_documents` for edits: inputs, an instruction and the output (paper, 5.3)."""
 
 import itertools
 from dataclasses import dataclass
@@ -11,7 +8,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CORRECTED, DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -21,43 +17,25 @@ from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, text_digests
-from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.recipes.pairs import PairRecipe
-from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import failure
+from nextscale.pipelines.stages.build_documents.write_documents import write_documents
+from nextscale.pipelines.stages.context import (
+    Curated,
+    Run,
+    score_columns,
+)
 from nextscale.pipelines.stages.inputs import KeptInput
-from nextscale.pipelines.stages.score import score as flow
 
 
-def curate(
-    recipe: PairRecipe, run: TableAction = materialize, listings: Listings | None = None
-) -> TableRecord:
-    """Update all tables from the samples to the documents, and return the documents' record.
-
-    Args:
-        recipe: The dataset's recipe.
-        run: The action to apply to each table. By default, it computes outdated tables.
-        listings: The files of each source, if they have already been listed.
-    """
-    samples = flow.index_sources(recipe, run, listings)
-    curated = flow.score_and_decide(recipe, samples, run)
-    return run(recipe.storage, document_phase(recipe, curated))
+def build_documents(run: Run[PairRecipe], kept: Curated) -> TableRecord:
+    """Write one document for each kept edit, or series of consecutive edits."""
+    return write_documents(run, document_phase(run.recipe, kept))
 
 
-def check_rules(recipe: PairRecipe) -> None:
-    """Raise ConfigError if a gate, a rule or `documents.instruction` names an unknown column."""
-    columns = flow.check_scores(recipe)
-    instruction = recipe.documents.instruction
-    if instruction and instruction not in columns.names:
-        raise ConfigError(
-            f"documents.instruction names `{instruction}`, which no operator of `scores` writes: "
-            "add a `judge` whose rubric contains it"
-        )
-
-
-def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
+def document_phase(recipe: PairRecipe, curated: Curated) -> Phase:
     """Return the phase that writes one document per kept edit or series of consecutive edits."""
     settings = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
@@ -65,7 +43,7 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
     score_names = [settings.instruction] if settings.instruction else []
     if recipe.aligns_edits:
         score_names.append("alignment")
-    scores = flow.score_columns(recipe, curated, score_names)
+    scores = score_columns(recipe, curated, score_names)
     kept = KeptInput(
         parts, curated.decisions, media=False, scores=scores, overrides=curated.overrides
     )
@@ -222,6 +200,3 @@ def _find_document_starts(samples: pa.Table, conversation_column: str) -> list[i
 def _next_turn(turn: int | None) -> int | None:
     """Return the number of the following turn, or None if the turns are not numbered."""
     return None if turn is None else turn + 1
-
-
-PIPELINE = flow.Pipeline[PairRecipe](check_rules, flow.check_workspace, curate)

@@ -15,7 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""Describe the packs of a mixture, given its components' stored tokens (see `pipelines.mixtures`)."""
+"""Describe the packs of a mixture, given the stored tokens of its components."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Write texts for the transitions between a clip's selected frames, and build its document.
+"""The stage `recaption` for clips: a model describes what happens between frames (paper, 5.4).
 
     frames/<dataset>-<level> -> captions/<dataset> (text, transitions) -> documents/<dataset>
 
@@ -7,29 +7,49 @@ with its decisions. Frames and documents contain images, and therefore use small
 """
 
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import CAPTIONS, CORRECTED, DOCUMENTS, FRAMES, SAMPLES, doc_id
+from nextscale.infra.schema import CAPTIONS, CORRECTED, FRAMES, SAMPLES, doc_id
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.columns import without_pack_limits
-from nextscale.operators.video.clip_document import TASK, ClipDocument
+from nextscale.operators.video.clip_document import TASK
 from nextscale.operators.vlm.transitions import TRANSITIONS
 from nextscale.pipelines.decisions.columns import sparse_versions
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
 from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.sources.parts import DatasetPart
+from nextscale.pipelines.sources.parts import DatasetPart, sample_tables
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import correct_captions, read_kept_ids
+from nextscale.pipelines.stages.select_frames import SelectedFrames
 
 CLIP_CAPTIONS = CAPTIONS.insert(CAPTIONS.get_field_index("error"), TRANSITIONS)
 """The columns of ``captions/<dataset>`` for clips."""
+
+
+class CaptionedClips(NamedTuple):
+    """The tables from which the documents of clips are built."""
+
+    parts: tuple[DatasetPart, ...]  # The slices into which frames and documents are divided.
+    frames: TableRecord
+    captions: TableRecord
+    decisions: TableRecord | None  # The decisions of the caption rules, if there are such rules.
+
+
+def recaption(run: Run[VideoRecipe], selected: SelectedFrames) -> CaptionedClips:
+    """Caption the clips and their transitions, and apply the rules for these texts."""
+    curated, parts, frames = selected
+    captions = run.update(transition_phase(run.recipe, parts, frames, curated.overrides))
+    return CaptionedClips(parts, frames, captions, filter_captions(run, curated, captions))
 
 
 @dataclass(frozen=True)
@@ -192,45 +212,3 @@ def transition_phase(
         pool=section.pool,
         inputs=(*sample_tables(parts), frames, *filter(None, [overrides])),
     )
-
-
-def clip_document_phase(
-    recipe: VideoRecipe,
-    parts: tuple[DatasetPart, ...],
-    frames: TableRecord,
-    captions: TableRecord,
-    decisions: TableRecord | None,
-) -> Phase:
-    """Return the phase that interleaves each clip's frames and texts into a training document.
-
-    Args:
-        recipe: The dataset's recipe.
-        parts: The sliced parts into which the frames and the documents are divided.
-        frames: The table of selected frames.
-        captions: The table of captions and transition texts.
-        decisions: The decisions of the caption rules, or None if the recipe has no such rules.
-    """
-    inputs = [*sample_tables(parts), frames, captions]
-    if decisions is not None:
-        inputs.append(decisions)
-
-    pool = recipe.documents.pool
-    clips = FramesInput(parts, frames, captions, decisions, documents_of=recipe.dataset)
-    return Phase(
-        table=Tables.DOCUMENTS.of(recipe.dataset),
-        key="doc_id",
-        schema=DOCUMENTS,
-        input=clips,
-        num_parts=clips.num_parts,
-        operators=(ClipDocument(),),
-        pool=pool,
-        inputs=tuple(inputs),
-        spec={"dataset": recipe.dataset},
-        metadata={"level": recipe.documents.level, "dataset": recipe.dataset},
-    )
-
-
-def sample_tables(parts: tuple[DatasetPart, ...]) -> tuple[TableRecord, ...]:
-    """Return the distinct tables of samples from which a dataset's parts come, in order."""
-    record_by_name = {part.samples.table: part.samples for part in parts}
-    return tuple(record_by_name.values())

@@ -26,7 +26,7 @@ from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.parts import DatasetPart
-from nextscale.pipelines.stages.score.score import Curated
+from nextscale.pipelines.stages.context import Curated
 
 MAX_CAPTIONS = 32  # An image inherits at most this many captions.
 _COPY_KINDS = ("exact", "perceptual", "cropped")  # Semantic duplicates are different images.

@@ -1,4 +1,4 @@
-"""Check and configure the vLLM engines for `phases.curate.vllm`.
+"""Check and configure the vLLM engines for `recaption.vllm`.
 
 Engine arguments follow ``vllm.AsyncEngineArgs``, and requests follow the API of `vllm serve`.
 """

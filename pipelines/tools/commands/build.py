@@ -222,7 +222,8 @@ def pack(
     """Curate, tokenize and pack a dataset, or a mixture of datasets."""
     if check_kind(recipe, "dataset", "mixture") == "dataset":
         return run(recipe, overrides, "pack", ray, num_cpus, yes, allow_empty)
-    from nextscale.pipelines.mixtures import mix, result_lines
+    from nextscale.pipelines.mixtures import mix
+    from nextscale.pipelines.tools.reports.mixture import result_lines
 
     result = run_confirmed(lambda yes: mix(recipe, overrides or (), ray, num_cpus, yes), yes)
     print_lines(result_lines(result))

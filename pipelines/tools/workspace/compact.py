@@ -10,8 +10,9 @@ from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import Step, check, run
+from nextscale.pipelines.run import check, run
 from nextscale.pipelines.sources.index import compact
+from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.summary.result import RunResult
 
 # These kinds of tables index a source. Its samples may derive from any of the other three.

@@ -30,16 +30,12 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
     check,
     compare_recipe,
-    curate,
     log_kept_samples,
     open_run,
     require_pools,
-    update_held_out,
-    update_packs,
+    run_dag,
 )
-from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.stages.extract_codes.extract_codes import update_tokens
-from nextscale.pipelines.stages.score.blocked import require_no_blocked_data
+from nextscale.pipelines.stages.context import Run, Step
 from nextscale.pipelines.tools.workspace.bad_answers import (
     BAD_ANSWER,
     discard_bad_answers,
@@ -116,14 +112,13 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
             logger.info(f"  {outcomes[-1]}")
         return record
 
-    documents = curate(recipe, run)
-    require_no_blocked_data(recipe)
-    update_held_out(recipe, documents, run)
+    # The DAG only continues to the tables that exist.
+    steps: list[Step] = ["curate"]
     if _stored(recipe, Tables.TOKENS) is not None:
-        calibrate_tokenizer(recipe, documents)
-        tokens = update_tokens(recipe, documents, run)
+        steps.append("tokenize")
         if _stored(recipe, Tables.PACKS) is not None and recipe.pack is not None:
-            update_packs(recipe, tokens, run)
+            steps.append("pack")
+    run_dag(Run(recipe, run, steps=steps))
     return outcomes
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, parse_table, stage_of
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -17,8 +17,9 @@ from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import compare_recipe, pack_table
+from nextscale.pipelines.run import compare_recipe
 from nextscale.pipelines.stages.pack.held_out import held_out_table, is_empty, validation_packs
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.train.train import train_state
 from nextscale.pipelines.tools.reports.job_graph import describe_time, draw_lanes, latest_runs
 from nextscale.tokenize_offline.published.weights import PublishedWeights
@@ -57,7 +58,7 @@ def activity_lines(storage: Storage, watch: bool = False) -> Iterator[str]:
 
 
 def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
-    """Yield the graph of a job, with each table's state, and the time of those that are done."""
+    """Yield the graph of a job, with each table's stage, state and time."""
     inputs = {state.table: state.inputs for state in states}
     for earlier, state in pairwise(states):
         # Packs and training runs are not described until the table before them is done.
@@ -67,10 +68,14 @@ def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
 
     lanes = dict(zip(inputs, draw_lanes(inputs), strict=True))
     runs = latest_runs(storage, [state.table for state in states if state.state == "done"])
+    previous_stage = ""
     for state in states:
         table = state.table
+        stage = stage_of(table, state.inputs)
+        label = "" if stage == previous_stage else stage
+        previous_stage = stage
         duration = f"  ({describe_time(runs[table])})" if table in runs else ""
-        yield f"{lanes[table]}{state.state:<8} {table:<28} {state.reason}{duration}"
+        yield f"{label:<20} {lanes[table]}{state.state:<8} {table:<28} {state.reason}{duration}"
 
 
 def run_lines(storage: Storage, dataset: str) -> Iterator[str]:

@@ -14,10 +14,10 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.clarity import Clarity
 from nextscale.pipelines import run as command
 from nextscale.pipelines.checks.expensive_results import protect_results
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import compare_recipe, outdated_tables
-from nextscale.pipelines.stages.score.score import index_sources
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.tools.commands.cli import main
 
 ENDPOINT = {"base_url": "http://localhost:1/v1", "model": "m"}
@@ -81,7 +81,7 @@ def test_another_key_column_repeats_all_answers(recipe, tmp_path_factory):
         source = {"name": "a", "kind": "csv", "path": str(table)} | options
         return recipe(sources=[source], captions={"operator": CAPTIONS})
 
-    index_sources(with_source(), materialize, None)
+    index_sources(Run(with_source()))
 
     # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     store(with_source(), "captions/photos")

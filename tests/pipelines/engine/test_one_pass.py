@@ -29,7 +29,9 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup, gate_sql
 from nextscale.pipelines.run import outdated_tables
 from nextscale.pipelines.sources import read
-from nextscale.pipelines.stages.score import score as flow
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.score.score import score_source, score_sources
 from nextscale.pipelines.tools.reports.what_if import what_if_lines
 from nextscale.pipelines.tools.workspace import init
 from tests.pipelines.conftest import this_process
@@ -149,8 +151,8 @@ def separately(storage, phase):
 
 def score(recipe, run=materialize):
     """Return the records of the score groups, and the bytes of their parts and row digests."""
-    [samples] = flow.index_sources(recipe, materialize, None)
-    records = flow.score(recipe, recipe.sources[0], samples, run)
+    [samples] = index_sources(Run(recipe))
+    records = score_source(recipe, recipe.sources[0], samples, run)
     paths = [record.path(number) for record in records for number in range(len(record.parts))]
     paths += [path.replace(".pq", ".rows") for path in paths]
     assert not any(recipe.storage.names(f"{record.table}/_units") for record in records)
@@ -375,8 +377,8 @@ def test_gpu_workers_start_once_for_all_sources(monkeypatch):
 
     def score_all(workspace, **pool):
         recipe = make_recipe(model(**pool), workspace=workspace, sources=sources)
-        samples = flow.index_sources(recipe, materialize, None)
-        tables = flow.score_sources(recipe, recipe.sources, samples)
+        samples = index_sources(Run(recipe))
+        tables = score_sources(recipe, recipe.sources, samples)
         records = [record for records in tables.values() for record in records]
         assert not any(recipe.storage.names(f"{record.table}/_units") for record in records)
         rows_computed = [run_of(recipe.storage, record)["rows_computed"] for record in records]

@@ -31,7 +31,9 @@ from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.recipe import ScoreGroup
-from nextscale.pipelines.stages.score import score as flow
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.tools.workspace.status import run_lines
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
@@ -141,8 +143,8 @@ def test_only_the_resized_image_is_sent_to_the_model(photos):
 def score(recipe, workspace, run, operators, **pool):
     group = ScoreGroup(name="model", operators=operators, pool=Pool(**pool))
     recipe = replace(recipe, workspace=str(workspace), scores=(group,))
-    [samples] = flow.index_sources(recipe, materialize, None)
-    [record] = flow.score(recipe, recipe.sources[0], samples, run)
+    [samples] = index_sources(Run(recipe))
+    [record] = score_source(recipe, recipe.sources[0], samples, run)
     parts = [recipe.storage.read(record.path(number)) for number in range(len(record.parts))]
     return recipe, record, parts
 

@@ -7,17 +7,20 @@ import pyarrow as pa
 from nextscale.pipelines.engine import unit_inputs, workers
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.units import UnitQueue
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.inputs import SampleInput
-from nextscale.pipelines.stages.score import score as flow
+from nextscale.pipelines.stages.score.score import score_source
 
 
 def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):
     monkeypatch.setattr(unit_inputs, "FILE_ROWS", 3)  # The second unit then spans two files.
-    [samples] = flow.index_sources(recipe, materialize, None)
+    [samples] = index_sources(Run(recipe))
     phases = []
-    flow.score(recipe, recipe.sources[0], samples, lambda _, phase: phases.append(phase) or samples)
+    score_source(
+        recipe, recipe.sources[0], samples, lambda _, phase: phases.append(phase) or samples
+    )
     plain_job = make_job(recipe.storage, replace(phases[0], pool=Pool(unit_rows=2)))
     job = unit_inputs.with_unit_inputs(plain_job)
 
@@ -45,5 +48,5 @@ def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):
     assert recipe.storage.find(f"{job.phase.table}/_units") == []
 
     other = replace(recipe, workspace=str(tmp_path / "other"))
-    [expected] = flow.score(other, other.sources[0], *flow.index_sources(other, materialize, None))
+    [expected] = score_source(other, other.sources[0], *index_sources(Run(other)))
     assert finished.part.version == expected.parts[0].version

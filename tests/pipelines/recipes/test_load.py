@@ -8,10 +8,10 @@ import yaml
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.models.thresholds import SIGLIP2, THRESHOLDS
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
-from nextscale.pipelines.run import pipeline_of
 from nextscale.trainer.config import ModelConfig, TrainConfig
 
 SMALLEST = {
@@ -28,10 +28,6 @@ LEARNING_RATES = {
     "ct": 5e-5,
     "sft": 1e-5,
 }
-
-
-def check_rules(recipe):
-    pipeline_of(recipe).check_rules(recipe)
 
 
 @pytest.mark.parametrize(

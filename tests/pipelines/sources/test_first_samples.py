@@ -14,6 +14,7 @@ from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.checks.inputs import reads_given_captions
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
@@ -21,7 +22,6 @@ from nextscale.pipelines.sources import first_samples as sources
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.recaption.images import reads_given_captions
 
 
 def test_a_source_is_rejected_if_its_first_samples_lack_captions(

@@ -13,12 +13,12 @@ import pytest
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
-from nextscale.pipelines.stages.score.score import index_sources
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from nextscale.pipelines.tools.workspace.init import create_recipe
@@ -37,7 +37,7 @@ def folder(tmp_path, monkeypatch):
 
 def index_by_name(recipe):
     """Update the samples, and return them by the field ``name`` of their metadata."""
-    [record] = index_sources(recipe, materialize, None)
+    [record] = index_sources(Run(recipe))
     parts = (recipe.storage.read_table(record.path(n)) for n in range(len(record.parts)))
     rows = pa.concat_tables(parts).to_pylist()
     assert len({row["sample_id"] for row in rows}) == len(rows)

@@ -11,9 +11,8 @@ from PIL import Image
 
 from nextscale.infra.sql import catalog
 from nextscale.operators.image.blocklist import Blocklist
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import pipeline_of
+from nextscale.pipelines.run import curate as run_curate
 from nextscale.pipelines.summary.crops import strong_crops
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
@@ -27,7 +26,7 @@ def curate(folder: Path, source: dict[str, Any], **sections: Any) -> Any:
         {"dataset": "d", "workspace": str(folder / "w"), "sources": sources} | sections
     )
     with this_process():
-        return recipe, pipeline_of(recipe).curate(recipe, materialize, None)
+        return recipe, run_curate(recipe)
 
 
 def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:

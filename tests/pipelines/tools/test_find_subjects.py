@@ -13,9 +13,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.run import check
-from nextscale.pipelines.stages.build_documents.edits import curate
-from nextscale.pipelines.stages.build_documents.web import curate as curate_web
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.run import curate as curate_web
 from nextscale.pipelines.tools.commands.cli import main
 
 

@@ -22,7 +22,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.stages.pack.noise_variants import noise_variant_table
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES

@@ -39,9 +39,10 @@ from nextscale.pipelines.engine.session import lazy_session, start_ray
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, curate, pack_table, require_pools
+from nextscale.pipelines.run import check, curate, require_pools
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.stages.extract_codes.extract_codes import update_tokens
+from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.pack.spec import PackPhase
 from nextscale.pipelines.stages.recaption.vllm_engine import engine_gpus, phase_cpus
 from nextscale.pipelines.stages.score.fitted.fitted_table import FittedTable

@@ -13,7 +13,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.sql import catalog
 from nextscale.pipelines import recipes
-from nextscale.pipelines.stages.build_documents.edits import curate
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.reports.report import write_report
 
 SIZE = (256, 256)  # This is the starter's level, so every crop is smaller than the level.

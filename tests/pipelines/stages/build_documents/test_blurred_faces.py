@@ -7,8 +7,9 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
+from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
-from nextscale.pipelines.stages.recaption import images
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.workspace.init import create_recipe
 from tests.operators.image.test_blurred_boxes import BOX, portrait
 
@@ -36,7 +37,7 @@ def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
     def sharp_images(**documents):
         """Return whether each image still has its contrast, by the last word of its caption."""
         recipe = recipe_for(folder, **documents)
-        record = images.curate(recipe)
+        record = curate(recipe)
         rows = recipe.storage.read_table(record.path(0)).to_pylist()
         segments = [row["segments"] for row in rows if not row["error"]]
         return {
@@ -57,24 +58,24 @@ def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
 
 def test_faces_that_stay_visible_are_reported(folder, photos, monkeypatch):
     notes = []
-    for module in ("phases.curate.images", "sources.first_samples"):
+    for module in ("checks.inputs", "sources.first_samples"):
         monkeypatch.setattr(f"nextscale.pipelines.{module}.warn_once", notes.append)
 
     # There is no warning if the recipe blurs the boxes of the source.
-    images.check_inputs(recipe_for(folder, blur_boxes="face_bboxes"))
+    check_inputs(recipe_for(folder, blur_boxes="face_bboxes"))
     assert not notes
 
     # The source has boxes, but the recipe ignores them.
-    images.check_inputs(recipe_for(folder))
+    check_inputs(recipe_for(folder))
     assert "set `documents.blur_boxes: face_bboxes`" in notes.pop()
 
     # The second source, `photos`, has no boxes.
-    images.check_inputs(recipe_for(folder, photos, blur_boxes="face_bboxes"))
+    check_inputs(recipe_for(folder, photos, blur_boxes="face_bboxes"))
     assert f"`{photos.name}`: the first samples have no `face_bboxes`" in notes.pop()
 
     # The recipe names a field that does not exist.
     with pytest.raises(ConfigError, match=r"blur_boxes: .*faces`: choose one of face_bboxes"):
-        images.check_inputs(recipe_for(folder, blur_boxes="faces"))
+        check_inputs(recipe_for(folder, blur_boxes="faces"))
 
 
 def test_init_blurs_faces(folder):

@@ -27,10 +27,9 @@ from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check
+from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.inputs import DocumentInput, KeptInput, ScoreColumns
-from nextscale.pipelines.stages.recaption import images
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 PROMPTS = ("Describe the image.", "What is in the image?")
@@ -239,5 +238,5 @@ def test_images_without_captions_can_have_other_text(photos: Path, tmp_path: Pat
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"documents": {"text": ["{key}"]}})
     check(recipe)
-    documents = images.curate(recipe, materialize)
+    documents = curate(recipe, materialize)
     assert documents.num_failed == 0

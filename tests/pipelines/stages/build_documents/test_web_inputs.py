@@ -13,7 +13,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.build_documents.web import WebInput
+from nextscale.pipelines.stages.score.pages import WebInput
 
 Put = Callable[[dict[str, bytes]], str]
 

@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

@@ -22,10 +22,9 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import check
-from nextscale.pipelines.stages.build_documents import web
-from nextscale.pipelines.stages.recaption import images
-from nextscale.pipelines.stages.score.score import index_sources
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.misbehaving_server import Server, misbehaving_server
@@ -76,7 +75,7 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
     # The first run keeps the cup and the cat, and records the status of all four downloads.
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
     check(recipe)
-    images.curate(recipe, materialize)
+    curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
         rows = con.execute(
             "SELECT table_row, status, reason FROM results ORDER BY table_row"
@@ -98,14 +97,14 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
 
     # A second run sends no requests.
     requests = server.requests.copy()
-    images.curate(recipe, materialize)
+    curate(recipe, materialize)
     assert server.requests == requests
 
     def retry(storage: Storage, phase: Phase) -> TableRecord:
         return materialize(storage, phase, Retry("download"))
 
     # The unstable URL succeeds in the retry, so three images are kept.
-    images.curate(recipe, retry)
+    curate(recipe, retry)
     assert server.requests - requests == {"/unstable": 1, "/gone": 1}
     with catalog.connect(recipe.storage) as con:
         assert con.execute("SELECT count(*) FROM results WHERE status = 'kept'").fetchall() == [
@@ -160,7 +159,7 @@ def test_pages_download_each_image_once_and_omit_opted_out_images(
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
     check(recipe)
-    web.curate(recipe, materialize)
+    curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
         [(reasons_by_page,)] = con.execute(
             "SELECT list([x.reason for x in images]) FROM scores_pages"
@@ -198,7 +197,7 @@ def test_a_stricter_setting_applies_to_downloaded_images(
             "scores": [{"name": "heuristics", "operators": ["clarity"]}],
         }
         recipe: Any = build_recipe(tree)
-        images.curate(recipe, materialize)
+        curate(recipe, materialize)
         with catalog.connect(recipe.storage) as con:
             reasons = con.execute("SELECT reason FROM results").fetchall()
         assert reasons == [(None if value == lax else reason,)]
@@ -211,7 +210,7 @@ def test_downloads_work_inside_a_running_event_loop(server: Server, tmp_path: Pa
 
     # This simulates a notebook cell, which runs inside an event loop.
     async def cell() -> tuple[TableRecord, ...]:
-        return index_sources(recipe, materialize, None)
+        return index_sources(Run(recipe))
 
     [samples] = asyncio.run(cell())
     assert (samples.num_rows, samples.num_failed) == (1, 0)

@@ -20,10 +20,12 @@ from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import curate, pack_table, update_held_out
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.build_documents.write_documents import update_held_out
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.stages.pack import packed_versions
 from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.pack.purge_packs import pack_folders, purge_packs
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable

@@ -20,6 +20,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.judge import Judge
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.phase import Phase
@@ -27,9 +28,9 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
-from nextscale.pipelines.run import check
-from nextscale.pipelines.stages.recaption.images import caption_phase, check_rules, curate
-from nextscale.pipelines.stages.score.score import Curated
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.stages.context import Curated
+from nextscale.pipelines.stages.recaption.images import caption_phase
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
@@ -197,7 +198,8 @@ def test_caption_rules_decide_which_samples_become_documents(
 def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None:
     # These are empty placeholder records, because the phases are only built and never run.
     samples = TableRecord("samples/some", "f", "r", "sample_id", ())
-    curated = Curated((samples,), {}, (), TableRecord("decisions/mixed", "f", "r", "sample_id", ()))
+    decisions = TableRecord("decisions/mixed", "f", "r", "sample_id", ())
+    curated = Curated(samples=(samples,), groups={}, parts=(), decisions=decisions)
 
     def phase(**captions: Any) -> Phase:
         return caption_phase(dataclasses.replace(recipe, captions=Captions(**captions)), curated)

@@ -33,13 +33,9 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.videos import LevelDocuments, TransitionTexts, VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.build_documents.clips import clip_document_phase
 from nextscale.pipelines.stages.inputs import DocumentInput, KeptInput
-from nextscale.pipelines.stages.recaption.clips import (
-    CLIP_CAPTIONS,
-    FramesInput,
-    clip_document_phase,
-    transition_phase,
-)
+from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS, FramesInput, transition_phase
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.chat_server import chat_server, completion
 from tests.pipelines.conftest import this_process

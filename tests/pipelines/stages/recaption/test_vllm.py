@@ -30,6 +30,9 @@ from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe, Vllm
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.filter_and_resample import filter_and_resample
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.recaption import vllm as vllm_module
 from nextscale.pipelines.stages.recaption.images import caption_phase
 from nextscale.pipelines.stages.recaption.vllm import (
@@ -39,7 +42,7 @@ from nextscale.pipelines.stages.recaption.vllm import (
     keep_answers,
 )
 from nextscale.pipelines.stages.recaption.vllm_engine import ray_llm, vllm_processor
-from nextscale.pipelines.stages.score.score import index_sources, score_and_decide
+from nextscale.pipelines.stages.score.score import score
 
 TableAction = Callable[[Storage, Phase], TableRecord]
 STYLES = (
@@ -53,7 +56,9 @@ def make_phase(recipe: ImageRecipe, run: TableAction, caption: Caption) -> Phase
     """Create all tables that the captions need, and return the phase of the captions."""
     rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 300"),))
     recipe = replace(recipe, decide=rules, captions=Captions(operator=caption, vllm=VLLM))
-    phase = caption_phase(recipe, score_and_decide(recipe, index_sources(recipe, run, None), run))
+    dag_run = Run(recipe, run)
+    kept = filter_and_resample(dag_run, score(dag_run, index_sources(dag_run)))
+    phase = caption_phase(recipe, kept)
     return replace(phase, prepare=None)  # The tests fetch the answers themselves.
 
 

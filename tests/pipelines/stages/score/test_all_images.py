@@ -14,10 +14,9 @@ from PIL import Image
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.sql import catalog
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.stages import select_frames as clips
-from nextscale.pipelines.stages.build_documents import edits as pairs
-from nextscale.pipelines.stages.build_documents import web
+from nextscale.pipelines.run import curate as run_curate
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.tools.reports.explain import explain
 from tests.pipelines.conftest import this_process
@@ -81,11 +80,11 @@ def recipe_of(
     )
 
 
-def curate(module: Any, recipe: Any, columns: str = "status") -> list[Any]:
+def curate(recipe: Any, columns: str = "status") -> list[Any]:
     """Return the results in their order, and the number of marked images in the documents."""
-    module.PIPELINE.check_rules(recipe)
+    check_rules(recipe)
     with this_process():
-        module.curate(recipe)
+        run_curate(recipe)
     with catalog.connect(recipe.storage) as con:
         rows = con.sql(f"SELECT {columns} FROM results ORDER BY len(location), location").fetchall()
         segments = con.sql("SELECT unnest(segments).image FROM documents").fetchall()
@@ -114,8 +113,8 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
 
     # A marked frame scores 0.9. `curate` returns the statuses of the clips, and the number of
     # marked images in their documents.
-    assert curate(clips, with_limit(0.5)) == [["kept", "rejected"], 0]
-    assert curate(clips, with_limit(0.95)) == [["kept", "kept"], 2]
+    assert curate(with_limit(0.5)) == [["kept", "rejected"], 0]
+    assert curate(with_limit(0.95)) == [["kept", "kept"], 2]
     # Each of the two clips has six candidate frames, which are scored only once.
     assert len(scored) == 2 * 6
 
@@ -130,7 +129,7 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
 
     # Without `all_images`, the four scored frames miss the mark between 4 and 6.1 s.
     usual_scores = [{"name": "g", "operators": [DETECTOR], "all_images": False}]
-    assert curate(clips, with_limit(0.5, scores=usual_scores)) == [["kept", "kept"], 2]
+    assert curate(with_limit(0.5, scores=usual_scores)) == [["kept", "kept"], 2]
 
 
 def test_a_pair_is_rejected_if_any_of_its_images_is_unsafe(folder: Path) -> None:
@@ -142,13 +141,13 @@ def test_a_pair_is_rejected_if_any_of_its_images_is_unsafe(folder: Path) -> None
     recipe = recipe_of(folder, "pair", source, 0.5)
 
     # Each result is the reason and ten times the lowest score. No marked image is stored.
-    results, num_marked = curate(pairs, recipe, "reason, round(unsafe_min * 10)")
+    results, num_marked = curate(recipe, "reason, round(unsafe_min * 10)")
     # Every pair has a safe image, so its lowest score is 0.1.
     assert (sorted(results, key=str), num_marked) == ([("unsafe", 1), ("unsafe", 1), (None, 1)], 0)
     assert dict(funnel(recipe.storage, "d"))["rejected unsafe"] == 2
 
     # Kept pairs get an empty id here, so `max(ids)` is the id of a rejected pair.
-    [[*ids], _] = curate(pairs, recipe, "if(reason IS NULL, '', sample_id)")
+    [[*ids], _] = curate(recipe, "if(reason IS NULL, '', sample_id)")
     assert "unsafe (unsafe < 0.5)" in "\n".join(explain(recipe.storage, max(ids)))
     # The three images of each of the three pairs were scored only once.
     assert len(scored) == 9
@@ -170,13 +169,13 @@ def test_a_page_is_rejected_only_for_images_that_it_keeps(folder: Path, is_later
 
     # A marked image scores 0.9. `curate` returns the statuses of the pages, and the number of
     # marked images in their documents.
-    assert curate(web, with_limits(0.5, 100)) == [["kept", "rejected", "kept"], 0]
-    assert curate(web, with_limits(0.95, 100)) == [["kept"] * 3, 1]
+    assert curate(with_limits(0.5, 100)) == [["kept", "rejected", "kept"], 0]
+    assert curate(with_limits(0.95, 100)) == [["kept"] * 3, 1]
     # The small icon, the missing image and the repeated image are not scored.
     assert len(scored) == 3
 
     # A lower `min_side` keeps the marked icon.
-    assert curate(web, with_limits(0.5, 70)) == [["rejected", "rejected", "kept"], 0]
+    assert curate(with_limits(0.5, 70)) == [["rejected", "rejected", "kept"], 0]
     # A later group only scores the changed page again (2 images), and a shared group all (4).
     assert len(scored) == (5 if is_later else 7)
 
@@ -191,7 +190,7 @@ def test_a_conversation_has_the_minimum_mean_and_maximum_of_its_image_scores(fol
     scores = [{"name": "g", "operators": [SELECTION, "colour", DETECTOR]}]
     recipe = recipe_of(folder, "conversation", {"kind": "jsonl"}, 0.5, scores=scores)
     [[(status, low, mean, high)], _] = curate(
-        web, recipe, "status, colourfulness_min, colourfulness, colourfulness_max"
+        recipe, "status, colourfulness_min, colourfulness, colourfulness_max"
     )
     # The grey image has a colourfulness of 0, so the mean is half of the maximum.
     assert (status, low) == ("rejected", 0)

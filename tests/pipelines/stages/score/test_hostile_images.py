@@ -22,7 +22,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.score.score import score
+from nextscale.pipelines.stages.score.score import score_source
 
 OK = "ok"
 DAMAGED = frozenset(
@@ -264,7 +264,7 @@ def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe)
     [source] = recipe.sources
     phase = index_phase(recipe.storage, source, list_source(source))
     samples = materialize(recipe.storage, phase)
-    [scores] = score(recipe, source, samples, materialize)
+    [scores] = score_source(recipe, source, samples, materialize)
     outcomes = _outcomes(recipe.storage, samples.path(0), scores.path(0))
 
     # Every file has an outcome, and it is one of those that the corpus allows for this file.

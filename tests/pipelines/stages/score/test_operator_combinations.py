@@ -11,9 +11,10 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import check, curate, pipeline_of
+from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 from tests.operators.conftest import model, save_clip
@@ -126,7 +127,7 @@ def test_any_two_operators_form_a_valid_score_group(make_tree, media):
         )
         # `dict.fromkeys` removes repeated names. The test passes if the check does not raise.
         recipe = build_recipe(make_tree(media, dict.fromkeys([*required, *names])))
-        pipeline_of(recipe).check_rules(recipe)
+        check_rules(recipe)
 
 
 @pytest.mark.integration
@@ -182,7 +183,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
         group = {"name": operator["use"], "operators": [operator]}
         try:
             recipe = build_recipe(tree | {"scores": [*groups, group]})
-            pipeline_of(recipe).check_rules(recipe)
+            check_rules(recipe)
         except ConfigError:
             if group["name"] in supported_names:
                 raise

@@ -11,7 +11,7 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import Checkpoint
 from nextscale.operators.web import http_images
-from nextscale.pipelines.run import pipeline_of
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.sources.source import all_modalities
 from nextscale.pipelines.tools.workspace import init
 from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
@@ -53,7 +53,7 @@ def test_the_commented_safety_rule_of_each_starter_is_valid_when_enabled(modalit
     Path("on.yaml").write_text(text)
     without_safety = nextscale.load_recipe("off.yaml")
     with_safety = nextscale.load_recipe("on.yaml")
-    pipeline_of(with_safety).check_rules(with_safety)
+    check_rules(with_safety)
 
     # The recipe gains exactly one score group and the rule `unsafe`.
     assert with_safety.scores[:-1] == without_safety.scores

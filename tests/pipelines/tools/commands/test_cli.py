@@ -310,8 +310,8 @@ def test_status_watch_continues_between_two_tables_and_reports_a_silent_lease(
 def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_here, tmp_path):
     def states(path, *overrides):
         assert main(["status", path, *overrides]) == 0
-        # Each line starts with its node of the graph.
-        return [line.split()[1:3] for line in capsys.readouterr().out.splitlines()]
+        # The state and the table follow the stage and the node of the graph.
+        return [line.partition("●")[2].split()[:2] for line in capsys.readouterr().out.splitlines()]
 
     path = recipe(scores=[{"name": "heuristics", "operators": ["clarity"]}])
     assert states(path)[0] == ["missing", "samples/p"]

@@ -237,7 +237,7 @@ def test_command_choices_and_defaults_match_the_library():
     from nextscale.lab.evaluate.benchmarks import PROMPT_FILES
     from nextscale.lab.sampling.sampler import DEFAULTS, LATENT_DEFAULTS
     from nextscale.lab.sampling.trained_model import Generation, Mode
-    from nextscale.pipelines.run import Step
+    from nextscale.pipelines.stages.context import Step
     from nextscale.pipelines.tools.export.formats import WRITERS
     from nextscale.pipelines.tools.reports.simulate.scenario import Scenario
 

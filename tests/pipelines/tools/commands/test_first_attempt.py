@@ -217,7 +217,8 @@ def test_analysts_find_the_decisions_if_the_first_tokenization_is_killed(monkeyp
     def kill(*_):
         raise SystemExit
 
-    monkeypatch.setattr("nextscale.pipelines.run.check_calibration", kill)
+    stage = "nextscale.pipelines.stages.extract_codes.extract_codes"
+    monkeypatch.setattr(f"{stage}.check_calibration", kill)
     with pytest.raises(SystemExit):
         nextscale.run(save_recipe("photos", tokenize={}, pack={}))
     assert len(duckdb.read_parquet("workspace/decisions/photos")) == 4

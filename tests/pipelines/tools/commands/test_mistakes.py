@@ -164,7 +164,8 @@ def test_other_programs_see_new_decisions_if_a_later_step_is_refused(monkeypatch
         raise ConfigError("the packs are outdated")
 
     # This step runs after the decisions have been written.
-    monkeypatch.setattr("nextscale.pipelines.run.update_held_out", refuse)
+    stage = "nextscale.pipelines.stages.build_documents.write_documents"
+    monkeypatch.setattr(f"{stage}.update_held_out", refuse)
     assert main(["curate", "decide.rules=[{name: rocket, keep: key = 'rocket.jpg'}]"]) == 2
     # The rule keeps one of the two images.
     statuses = pd.read_parquet("workspace/images/decisions/images")["status"]

@@ -16,11 +16,9 @@ from nextscale.infra.errors import StorageError
 from nextscale.infra.image import pixels
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import worker_process
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import run
-from nextscale.pipelines.stages.select_frames import index_clips
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
 from nextscale.pipelines.tools.export.clips import read_clips
@@ -28,6 +26,7 @@ from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.tools.workspace.init import create_recipe
 from tests.clips import number_of, write_clip
+from tests.pipelines.projects import index_clips
 from tests.scenes import query
 
 SIZE = 160, 96
@@ -45,7 +44,7 @@ def make_recipe(workspace: Path, source: dict[str, Any], **sections: Any) -> Vid
 
 def read_numbers(recipe: VideoRecipe) -> list[list[int]]:
     """Return the numbers in the frames of each clip, ordered by row and key."""
-    [record] = index_clips(recipe, materialize, None)
+    [record] = index_clips(recipe)
     samples = recipe.storage.read_table(record.path(0)).sort_by(
         [("table_row", "ascending"), ("key", "ascending")]
     )
@@ -89,7 +88,7 @@ def test_clips_are_read_from_a_tar_in_an_object_store(tmp_path: Path, s3: str) -
 def test_a_truncated_or_deleted_video_raises_a_storage_error(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.mp4", [0, 40, 80], size=SIZE)
     recipe = make_recipe(tmp_path / "workspace", {"path": str(tmp_path)})
-    [record] = index_clips(recipe, materialize, None)
+    [record] = index_clips(recipe)
     samples = recipe.storage.read_table(record.path(0))
     for damage in (lambda: path.write_bytes(path.read_bytes()[:100]), path.unlink):
         damage()

@@ -12,7 +12,7 @@ from PIL import Image
 
 import nextscale
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.run import update_held_out
+from nextscale.pipelines.stages.build_documents.write_documents import update_held_out
 from nextscale.pipelines.tools.commands.cli import main
 
 SIZES = [(120, 80), (80, 120), (90, 90)]

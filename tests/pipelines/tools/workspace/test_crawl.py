@@ -10,7 +10,7 @@ from PIL import Image, ImageOps
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.run import pipeline_of
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.tools.workspace import init
 from nextscale.tests.chat_server import chat_server, completion
 from tests.operators.image.altered_images import make_advert, make_icon_sheet, make_placeholder
@@ -45,7 +45,7 @@ def pad(side):
 def create(**options):
     path, notes = init.create_recipe("images", "data", **options)
     recipe = nextscale.load_recipe(path)
-    pipeline_of(recipe).check_rules(recipe)
+    check_rules(recipe)
     return recipe, "\n".join(notes)
 
 

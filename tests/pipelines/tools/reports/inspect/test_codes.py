@@ -29,7 +29,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.inspect.code_summary import summarize
 from nextscale.pipelines.tools.reports.inspect.coded_images import (

@@ -20,9 +20,10 @@ from nextscale.operators.image.probe import Probe
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
-from nextscale.pipelines.run import curate, pack_table
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.estimate.estimate import (
     VLM_NUMBERS,

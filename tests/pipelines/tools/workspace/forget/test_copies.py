@@ -10,16 +10,15 @@ from PIL import Image
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables import forgotten
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.stages.score.score import score
-from nextscale.pipelines.stages.select_frames import index_clips
+from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.tools.reports.contact_sheets import Choice, previews
 from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.misbehaving_server import misbehaving_server
+from tests.pipelines.projects import index_clips
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
 from tests.pipelines.stages.split_into_clips.test_clip_samples import write_video
 from tests.scenes import query
@@ -161,15 +160,15 @@ def test_a_video_in_a_tar_is_removed_with_its_last_clip(demo_clips):
             Path(name).write_bytes(demo_clips[name].data)
             tar.add(name)
     recipe = make_recipe("video", {"kind": "webdataset"}, clips={"shots": {}})
-    index_clips(recipe, materialize, None)
+    index_clips(recipe)
     assert forget_samples(recipe, Request("key LIKE '%china%'", verify=True))
-    index_clips(recipe, materialize, None)
+    index_clips(recipe)
     assert query(recipe, "SELECT key FROM videos WHERE error IS NULL") == [("a.tar/rocket_short",)]
 
 
 def cut_videos(shots):
     recipe = make_recipe("video", {"kind": "folder"}, clips={"shots": shots})
-    index_clips(recipe, materialize, None)
+    index_clips(recipe)
     return recipe
 
 
@@ -234,8 +233,8 @@ def test_a_renamed_video_stays_out(kind, clips, demo_clips):
             earlier.unlink()
         Path(f"data/{name}").write_bytes(demo_clips["china_pan.mp4"].data)
         write_table("a.jsonl", [{"video": name}])
-        [samples] = index_clips(recipe, materialize, None)
-        score(recipe, recipe.sources[0], samples)
+        [samples] = index_clips(recipe)
+        score_source(recipe, recipe.sources[0], samples)
         return query(recipe, "SELECT error.type FROM scores_g")
 
     assert errors_as("a.mp4") == [(None,)]

@@ -22,9 +22,9 @@ from nextscale.packing.reader import PackStream
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
-from nextscale.pipelines.run import curate, pack_table
-from nextscale.pipelines.stages.extract_codes.extract_codes import token_phases
-from nextscale.pipelines.stages.select_frames import index_clips
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.pages.html import render, write_page
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
@@ -33,6 +33,7 @@ from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pending, select_samples
 from nextscale.pipelines.tools.workspace.verify.verify import find_errors, load_phase
 from tests.pipelines.conftest import stored_mixture
+from tests.pipelines.projects import index_clips
 
 ANNA = "key LIKE 'anna/%'"
 FORGET = ["forget", "--keep-copies"]  # Ben's near-duplicate stays.
@@ -456,9 +457,9 @@ sources: [{{name: a, kind: folder, path: {tmp_path}/videos}}]
 clips: {{shots: {{}}}}
 """)
     recipe = load_recipe(str(path))
-    [before] = index_clips(recipe, materialize, None)
+    [before] = index_clips(recipe)
     assert main(["forget", str(path), "--where", "uri = 'china_pan.mp4'", "--verify"]) == 0
-    [after] = index_clips(recipe, materialize, None)
+    [after] = index_clips(recipe)
     assert after.num_rows == before.num_rows
     [(tombstone,), other] = rows(recipe.storage, "SELECT uri FROM samples ORDER BY uri")
     assert tombstone.startswith(forgotten.TOMBSTONE)

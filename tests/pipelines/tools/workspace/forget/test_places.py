@@ -27,7 +27,7 @@ from nextscale.packing import index
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.stages.extract_codes.extract_codes import update_tokens
+from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
 from nextscale.pipelines.stages.pack import write_shards
 from nextscale.pipelines.summary import counts
 from nextscale.pipelines.tools.commands.cli import main

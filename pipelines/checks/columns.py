@@ -1,0 +1,177 @@
+"""Check that the operators, gates, rules and templates of a recipe only use columns that exist.
+
+These checks read no files.
+"""
+
+from functools import singledispatch
+
+import pyarrow as pa
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import CONTENT_HASHES, SAMPLES
+from nextscale.operators.embeddings.inner_references import InnerReferences
+from nextscale.operators.image.frame_scores import FrameScores
+from nextscale.operators.image.topics import OTHER, Topics
+from nextscale.operators.operator import Operator, name_of
+from nextscale.pipelines.decisions.balance import check_topics
+from nextscale.pipelines.decisions.columns import (
+    SAMPLE_COLUMNS,
+    duplicate_columns,
+    rule_columns,
+)
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.rules import check_condition
+from nextscale.pipelines.engine.phase_spec import check_reads
+from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.recipes.pairs import PairRecipe
+from nextscale.pipelines.recipes.recipe import (
+    RULES_GATE,
+    Recipe,
+    score_schemas,
+)
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.sources.source import find_modality
+from nextscale.pipelines.stages.build_documents.images import text_scores
+from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS
+from nextscale.pipelines.stages.recaption.images import (
+    caption_schema,
+    caption_scorers,
+    prompt_scores,
+)
+from nextscale.pipelines.stages.score.blocked import check_blocklist
+from nextscale.pipelines.stages.score.fitted.fitting import (
+    check_fitted,
+)
+
+
+@singledispatch
+def check_rules(recipe: Recipe) -> None:
+    """Raise ConfigError if a gate, rule, prompt or text template refers to an unknown column."""
+    check_scores(recipe)
+
+
+@check_rules.register
+def _check_image_rules(recipe: ImageRecipe) -> None:
+    if recipe.captions.keep_given_if:
+        scores = rule_columns(*score_schemas(recipe))
+        check_condition(recipe.captions.keep_given_if, scores, "captions.keep_given_if")
+    columns = check_scores(recipe)
+    _check_caption_rules(recipe, columns, caption_schema(caption_scorers(recipe)))
+
+    for place, names in (
+        ("captions: a prompt", prompt_scores(recipe)),
+        ("documents.text", text_scores(recipe)),
+    ):
+        for name in names:
+            if name not in columns.names:
+                raise ConfigError(
+                    f"{place} names `{name}`, which no operator of `scores` writes: add its "
+                    f"operator, write {{metadata.{name}}} for a column of the source, or "
+                    f"choose one of {', '.join((*SAMPLE_COLUMNS, 'text'))}"
+                )
+
+
+@check_rules.register
+def _check_video_rules(recipe: VideoRecipe) -> None:
+    _check_caption_rules(recipe, check_scores(recipe), CLIP_CAPTIONS)
+
+
+@check_rules.register
+def _check_edit_rules(recipe: PairRecipe) -> None:
+    columns = check_scores(recipe)
+    instruction = recipe.documents.instruction
+    if instruction and instruction not in columns.names:
+        raise ConfigError(
+            f"documents.instruction names `{instruction}`, which no operator of `scores` writes: "
+            "add a `judge` whose rubric contains it"
+        )
+
+
+def check_scores(recipe: Recipe) -> pa.Schema:
+    """Validate a recipe's operators, gates and rules, and return the columns that rules may use.
+
+    Raises:
+        ConfigError: If any of them is invalid, for example because it names an unknown column.
+    """
+    check_blocklist(recipe)
+    _check_operators(recipe)
+
+    # A gate may only use the columns of earlier groups.
+    schemas: list[pa.Schema] = []
+    for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
+        if group.gate and group.gate != RULES_GATE:
+            check_condition(group.gate, rule_columns(*schemas), f"scores.{group.name}.gate")
+        check_fitted(recipe, group, rule_columns(*schemas))
+        schemas.append(schema)
+
+    columns = rule_columns(*schemas)
+    if recipe.duplicates is not None:
+        recipe.duplicates.check(columns)
+        columns = pa.schema([*columns, *duplicate_columns(recipe.duplicates.kinds)])
+    recipe.decide.check(columns)
+    return columns
+
+
+def _check_operators(recipe: Recipe) -> None:
+    """Raise ConfigError if a score operator reads a missing column or writes an existing one."""
+    reserved = (*SAMPLES.names, CONTENT_HASHES.name)
+    writer_by_column = dict.fromkeys(reserved, "the index of the source")
+    for group in recipe.scores:
+        place = f"scores.{group.name}"
+        for operator in group.operators:
+            _check_modality(recipe, place, operator)
+        operators = recipe.score_operators(group)
+        # A group either reads the stored columns of earlier groups, or opens the media files.
+        reads_stored = recipe.reads_stored(group)
+        available = writer_by_column if reads_stored else (*SAMPLES.names, *recipe.media_columns)
+        check_reads(place, available, operators)
+
+        # A group that opens media starts with a decoder. If the recipe does not list it, its
+        # columns are registered without the check below, because several groups may write them.
+        decoder = operators[0]
+        is_explicit = any(type(operator) is type(decoder) for operator in group.operators)
+        is_wrapper = isinstance(decoder, InnerReferences)  # It decodes a page's images itself.
+        if not (reads_stored or is_explicit or is_wrapper):
+            writer_by_column |= dict.fromkeys(decoder.writes.names, name_of(decoder))
+
+        # If `FrameScores` wraps an image operator, the wrapper determines the written columns.
+        wrappers = {
+            id(wrapper.operator): wrapper
+            for wrapper in operators
+            if isinstance(wrapper, FrameScores)
+        }
+        for operator in group.operators:
+            effective_operator = wrappers.get(id(operator), operator)
+            for name in effective_operator.writes.names:
+                if name in writer_by_column:
+                    raise ConfigError(
+                        f"{place}: {name_of(operator)} and {writer_by_column[name]} both write "
+                        f"`{name}`: remove one, or rename its column"
+                    )
+                writer_by_column[name] = name_of(operator)
+            if isinstance(operator, Topics):
+                check_topics(recipe.decide.balance, (*operator.names, OTHER))
+
+    kinds = list(recipe.duplicates.embedding_kinds) if recipe.duplicates else []
+    if kinds and "embedding" not in writer_by_column:
+        raise ConfigError(
+            f"duplicates.{kinds[0]} compares embeddings: add `image_embedding` to a score group"
+        )
+
+
+def _check_modality(recipe: Recipe, place: str, operator: Operator) -> None:
+    """Raise ConfigError if an operator would fail every row, like a text operator on images."""
+    supported = [find_modality(name) for name in getattr(operator, "modalities", ())]
+    # A modality that extends a supported one loads the same kind of bytes.
+    classes = tuple(type(modality) for modality in supported)
+    if supported and not isinstance(recipe.modality, classes):
+        names = " or ".join(f"`{modality.name}`" for modality in supported)
+        raise ConfigError(
+            f"{place}: {name_of(operator)} is for media {names}, not `{recipe.media}`: remove it"
+        )
+
+
+def _check_caption_rules(recipe: Recipe, columns: pa.Schema, captions: pa.Schema) -> None:
+    """Raise ConfigError if a caption rule is invalid for the score ``columns`` and ``captions``."""
+    added = [field for field in rule_columns(captions) if field.name not in columns.names]
+    Decide(rules=recipe.caption_rules).check(pa.schema([*columns, *added]))

@@ -1,0 +1,185 @@
+"""Check the model weights, the workspace and the first samples of each source."""
+
+import json
+from collections.abc import Sequence
+from functools import singledispatch
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.providers import provider_of
+from nextscale.infra.tables.leases import check_lease_support
+from nextscale.infra.tables.record_format import check_workspace_format
+from nextscale.operators.operator import Operator
+from nextscale.pipelines.engine.phase_spec import check_weights
+from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.recipes.recipe import (
+    Recipe,
+)
+from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.sources.first_samples import check_samples, first_media, samples_to_check
+from nextscale.pipelines.sources.index import Listings, list_sources
+from nextscale.pipelines.sources.selection import warn_once
+from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.stages.index_sources.downloads import check_downloads
+from nextscale.pipelines.stages.recaption.images import caption_scorers
+from nextscale.pipelines.stages.score.fitted.fitting import (
+    check_references,
+)
+from nextscale.pipelines.stages.select_frames import frame_operators
+from nextscale.tokenize_offline import text
+
+
+@singledispatch
+def check_inputs(recipe: Recipe) -> Listings:
+    """Check the model weights, workspace and sources, and return the files of each source.
+
+    Raises:
+        ConfigError: If the run could not succeed with these inputs.
+    """
+    return _check_workspace(recipe)
+
+
+@check_inputs.register
+def _check_image_inputs(recipe: ImageRecipe) -> Listings:
+    listings = _check_workspace(
+        recipe,
+        caption_scorers(recipe),
+        needs_captions=reads_given_captions(recipe),
+        shows_faces=not recipe.documents.blur_boxes,
+    )
+    _check_metadata_fields(recipe, listings)
+    return listings
+
+
+@check_inputs.register
+def _check_video_inputs(recipe: VideoRecipe) -> Listings:
+    needs_captions = recipe.transitions.operator.engine == "given"
+    return _check_workspace(recipe, frame_operators(recipe), needs_captions=needs_captions)
+
+
+@check_inputs.register
+def _check_text_inputs(recipe: TextRecipe) -> Listings:
+    listings = _check_workspace(recipe)
+    _check_chats(recipe, listings)
+    return listings
+
+
+def _check_workspace(
+    recipe: Recipe,
+    operators: Sequence[Operator] = (),
+    *,
+    needs_captions: bool = False,
+    shows_faces: bool = False,
+) -> Listings:
+    """Run the checks that all modalities share, and return the files of each source.
+
+    Args:
+        recipe: The dataset's recipe.
+        operators: The operators that run in addition to the recipe's score operators.
+        needs_captions: Whether documents or scores rely on captions from the sources.
+        shows_faces: Whether the recipe could blur face boxes from the metadata, but does not.
+
+    Raises:
+        ConfigError: If the run could not succeed with these inputs.
+    """
+    score_operators = [operator for group in recipe.scores for operator in group.operators]
+    all_operators = [*score_operators, *operators]
+    if recipe.blocklist:
+        all_operators.append(recipe.blocklist)
+    check_weights(tuple(all_operators))
+    check_references(score_operators)
+
+    check_lease_support(recipe.storage)
+    for source in recipe.sources:
+        # Wrong credentials must not leave an empty workspace behind.
+        if not source.is_custom and provider_of(source.storage.root):
+            source.storage.check()
+    recipe.storage.check(writable=True)
+    check_workspace_format(recipe.storage)
+
+    listings = list_sources(recipe.sources)
+    for source in recipe.sources:
+        check_samples(
+            recipe.storage,
+            source,
+            listings[source.name],
+            needs_captions=needs_captions and not source.reference,
+            shows_faces=shows_faces,
+        )
+    check_downloads(recipe, listings)
+    return listings
+
+
+def _check_metadata_fields(recipe: ImageRecipe, listings: Listings) -> None:
+    """Raise ConfigError if documents use a metadata field that no source's first samples have.
+
+    If only some sources lack the field with the boxes to blur, log a warning.
+    """
+    boxes = recipe.documents.blur_boxes
+    # Text templates refer to metadata as `metadata.NAME`.
+    required = {name.split(".")[1] for name in recipe.documents.operator.text_fields if "." in name}
+    if boxes:
+        required.add(boxes)
+    # Only the run reads annotations, which may be large. They can add any field.
+    if not required or any(source.annotations for source in recipe.sources):
+        return
+
+    fields_by_source = {
+        source.name: _field_names(source, listings[source.name]) for source in recipe.sources
+    }
+    known = {name for fields in fields_by_source.values() for name in fields}
+    missing = required - known
+    if missing:
+        name = min(missing)
+        place = "documents.blur_boxes" if name == boxes else "documents"
+        raise ConfigError(
+            f"{place}: the first samples have no `metadata.{name}`: choose one of "
+            f"{', '.join(sorted(known)) or '(they have no metadata)'}"
+        )
+
+    for source_name, fields in fields_by_source.items():
+        if boxes and boxes not in fields:
+            warn_once(f"  source `{source_name}`: the first samples have no `{boxes}` to blur")
+
+
+def _field_names(source: Source, entries: list[SourceEntry]) -> set[str]:
+    """Return the names of all metadata fields in a source's first samples."""
+    names: set[str] = set()
+    for sample in samples_to_check(source, entries):
+        names.update(json.loads(sample.get("metadata") or "{}"))
+    return names
+
+
+def reads_given_captions(recipe: ImageRecipe) -> bool:
+    """Return whether the recipe's documents or scores require captions from the sources."""
+    if recipe.documents.allow_no_text:
+        return False
+
+    # The engine "given" copies the source's caption to the column `text`. With a captioning model,
+    # only the column `caption` comes from the source.
+    has_model = recipe.captions.operator.engine != "given"
+    given_column = "caption" if has_model else "text"
+    if given_column in recipe.documents.operator.text_columns:
+        return True
+
+    operators = [operator for group in recipe.scores for operator in group.operators]
+    scores_captions = any("caption" in operator.reads for operator in operators)
+    keeps_given = recipe.captions.operator.keep_given or recipe.captions.keep_given_if
+    return scores_captions and not (has_model and keeps_given)
+
+
+def _check_chats(recipe: TextRecipe, listings: Listings) -> None:
+    """Raise ConfigError if a source starts with a chat, but the vocabulary has no chat tokens."""
+    if recipe.tokenize is None:
+        return
+    supports_chats = text.load(recipe.tokenize.operator.vocabulary).turn_tokens is not None
+    if supports_chats:
+        return
+
+    for source in recipe.sources:
+        first_sample = first_media(source, listings[source.name])
+        if first_sample is not None and first_sample.startswith(b'{"messages"'):
+            raise ConfigError(
+                f"source `{source.name}` contains chats, but the vocabulary of tokenize.operator "
+                f"has no {text.TURN_START}: use another vocabulary, or the default, Qwen2.5's"
+            )

@@ -1,0 +1,135 @@
+"""Load and check all recipes of a mixture, before any work starts."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables.names import Tables
+from nextscale.pipelines.checks.columns import check_scores
+from nextscale.pipelines.checks.expensive_results import protect_results
+from nextscale.pipelines.decisions.rules import Rule, check_rule
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.mixing.components import dataset_names, distinct_datasets
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.mixture import (
+    Mixture,
+    load_component_recipe,
+    load_dataset_recipe,
+)
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import check
+from nextscale.pipelines.stages.extract_codes.token_tables import (
+    chat_recipe,
+)
+from nextscale.pipelines.stages.pack.mixture import (
+    check_names,
+)
+from nextscale.pipelines.stages.pack.noise_variants import IMAGE_METADATA, SHARED
+from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions
+
+
+def check_mixture(
+    mixture: Mixture, folder: Path, yes: bool
+) -> tuple[dict[str, Recipe], list[Recipe]]:
+    """Load and validate all recipes of a mixture before any work starts.
+
+    Args:
+        mixture: The mixture to check.
+        folder: The folder of the mixture's file, against which recipe paths are resolved.
+        yes: Whether expensive results may be recomputed without confirmation.
+
+    Returns:
+        The recipes by component name, and the mixture's ``later_recipes``, which are only curated
+        so that their held-out samples stay out of the packs.
+
+    Raises:
+        ConfigError: If a recipe has a mistake, or the components cannot be packed together.
+        ConfirmationError: If expensive results would be recomputed without ``yes``.
+    """
+    recipes: dict[str, Recipe] = {}
+    for component in mixture.components:
+        if component.recipe is not None:
+            with _prefix_errors(f"component {component.name}"):
+                path = recipe_path(component.recipe, folder)
+                recipe = load_component_recipe(mixture, component, path)
+                recipes[component.name] = recipe
+                if component.where is not None:
+                    check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
+                if component.chat:
+                    chat_recipe(recipe)  # This raises if the vocabulary has no chat tokens.
+    with _prefix_errors("later_recipes"):
+        later_recipes = [
+            load_dataset_recipe(mixture, recipe_path(name, folder))
+            for name in mixture.later_recipes
+        ]
+    check_names(mixture, _tokens_names(mixture, recipes))
+    _check_compatible(recipes)
+    _check_shared_datasets(mixture, recipes)
+    resolve_exclusions(mixture.storage, mixture.exclude)
+
+    outdated = []
+    for recipe in (*distinct_datasets(recipes), *later_recipes):
+        with _prefix_errors(f"dataset {recipe.dataset}"):
+            outdated += check(recipe, with_tokens=recipe not in later_recipes).outdated
+    if not yes:
+        protect_results(mixture.storage, outdated)
+    return recipes, later_recipes
+
+
+@contextmanager
+def _prefix_errors(prefix: str) -> Iterator[None]:
+    """Put ``prefix`` before the message of a ConfigError that the block raises."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{prefix}: {error}") from None
+
+
+def _check_compatible(recipes: Mapping[str, Recipe]) -> None:
+    """Raise ConfigError if the tokens of these components cannot be packed together."""
+    settings: dict[str, tuple[str, Any]] = {}  # The first component with a setting, and its value.
+    for name, recipe in recipes.items():
+        assert recipe.tokenize is not None
+        metadata = recipe.tokenize.operator.metadata
+        is_text_only = not recipe.has_images
+        for key in SHARED:
+            if key in IMAGE_METADATA and is_text_only:
+                continue
+            first, value = settings.setdefault(key, (name, metadata[key]))
+            if value != metadata[key]:
+                raise ConfigError(
+                    f"component {name} has {key} {metadata[key]}, but {first} has {value}: give "
+                    "all the same `tokenizer` and `tokenize.operator.vocabulary`"
+                )
+
+
+def _check_shared_datasets(mixture: Mixture, recipes: Mapping[str, Recipe]) -> None:
+    """Raise ConfigError if two components would write one dataset with different settings."""
+    for first, second in combinations(mixture.components, 2):
+        if first.name not in recipes or second.name not in recipes:
+            continue
+        first_recipe = recipes[first.name]
+        second_recipe = recipes[second.name]
+        # One recipe may be used at several levels, each of which has its own tokens.
+        is_other_level = first.recipe == second.recipe and first_recipe.level != second_recipe.level
+        is_same_dataset = first_recipe.dataset == second_recipe.dataset
+        if is_same_dataset and first_recipe != second_recipe and not is_other_level:
+            raise ConfigError(
+                f"components {first.name} and {second.name} both write the dataset "
+                f"{first_recipe.dataset}: give them the same `recipe` and `noise_variants`, or "
+                "rename one dataset"
+            )
+
+
+def _tokens_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
+    """Map the name of each mixture component to its dataset and level, as in ``photos-256``."""
+    names = {name: recipe.tokens_name for name, recipe in recipes.items()}
+    datasets = dataset_names(mixture, recipes)
+    for component in mixture.components:
+        if component.tokens:
+            tokens = load_existing(mixture.storage, Tables.TOKENS.of(component.tokens))
+            names[component.name] = f"{datasets[component.name]}-{tokens.metadata['level']}"
+    return names

@@ -1,0 +1,226 @@
+"""The stages of a mixture: from the DAGs of its datasets to packs with all of them."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord, hide_table, save_record
+from nextscale.pipelines.decisions.decide import Decide, Decision
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.mixture import (
+    Mixture,
+    MixtureComponent,
+    load_dataset_recipe,
+)
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import compare_recipe, run
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.deduplicate import deduplicate
+from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
+    calibrate_tokenizer,
+    needs_calibration,
+)
+from nextscale.pipelines.stages.extract_codes.token_tables import (
+    chat_phases,
+)
+from nextscale.pipelines.stages.pack.mixture import (
+    dataset_of,
+    held_out_of,
+    load_component,
+    mixture_table,
+    validation_table,
+)
+from nextscale.pipelines.stages.pack.removals import count_removals
+from nextscale.pipelines.stages.pack.spec import PackComponent
+from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.pipelines.stages.score.score import score
+from nextscale.pipelines.summary.rejections import count_documents
+
+
+class MixResult(NamedTuple):
+    """The packs of a mixture."""
+
+    workspace: str
+    table: PackTable
+    packs: TableRecord
+    validation: TableRecord | None  # This is None if no documents are held out.
+    removals: dict[str, dict[str, int]]  # The result of `count_removals` for each component.
+
+
+def build_datasets(recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe]) -> None:
+    """Run the DAG of each component's dataset up to its tokens, without asking for confirmation.
+
+    The ``later_recipes`` are not packed. They are only curated, to find their held-out samples.
+
+    Raises:
+        ConfigError: A component's dataset has no documents.
+    """
+    for recipe in later_recipes:
+        run(recipe, "curate", yes=True)
+    datasets = distinct_datasets(recipes)
+    _calibrate_on_all(datasets)
+    for recipe in datasets:
+        run(recipe, "tokenize", yes=True)
+        if not count_documents(recipe):
+            raise ConfigError(
+                f"dataset {recipe.dataset} has no documents: apply the fix above, or remove its "
+                "component"
+            )
+
+
+def select_components(mixture: Mixture, recipes: Mapping[str, Recipe]) -> list[PackComponent]:
+    """Return the tokens of each component, with the decisions that select its documents."""
+    components = []
+    for component in mixture.components:
+        recipe = recipes.get(component.name)
+        if recipe and _has_other_level(recipe, recipes.values()):
+            _select_documents(recipe)
+        components.append(_prepare_component(mixture, component, recipe))
+    return components
+
+
+def hold_out(
+    mixture: Mixture,
+    components: list[PackComponent],
+    recipes: Mapping[str, Recipe],
+    later_recipes: Sequence[Recipe],
+) -> list[PackComponent]:
+    """Keep each sample that any dataset holds out from the training packs of all components."""
+    datasets = list(dataset_names(mixture, recipes).values())
+    datasets += [recipe.dataset for recipe in later_recipes]
+    held_out = held_out_of(mixture, datasets)
+    if not held_out:
+        hide_table(mixture.storage, mixture.held_out_table)
+        return components
+    record = materialize(mixture.storage, held_out)
+    return [replace(component, held_out=(record,)) for component in components]
+
+
+def pack(
+    mixture: Mixture, components: list[PackComponent], recipes: Mapping[str, Recipe]
+) -> MixResult:
+    """Write the training and the validation packs from tokens that are up to date."""
+    storage = mixture.storage
+    # All recipes with images use the same tokenizer. Text recipes have no resolution (`level`).
+    tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.has_images), None)
+    table = mixture_table(mixture, components, tokenizer)
+    packs = materialize(storage, table)
+
+    validation = None
+    held_out_packs = validation_table(storage, table)
+    if held_out_packs:
+        validation = materialize(storage, held_out_packs)
+    else:  # Earlier validation packs may contain documents that are now trained on.
+        hide_table(storage, f"{table.table}-validation")
+
+    removals = {
+        component.name: count_removals(storage, component, index, packs, table.exclude)
+        for index, component in enumerate(components)
+    }
+    return MixResult(mixture.workspace, table, packs, validation, removals)
+
+
+def distinct_datasets(recipes: Mapping[str, Recipe]) -> list[Recipe]:
+    """Return a recipe for each dataset and level, because components may share their tokens."""
+    return list({recipe.tokens_name: recipe for recipe in recipes.values()}.values())
+
+
+def dataset_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
+    """Map the name of each mixture component to the name of its dataset."""
+    names = {}
+    for component in mixture.components:
+        if component.tokens:
+            names[component.name] = dataset_of(mixture.storage, component.tokens)
+        else:
+            names[component.name] = recipes[component.name].dataset
+    return names
+
+
+def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
+    """Calibrate the shared tokenizer on the images of all datasets, if it needs a calibration."""
+    with_images = [recipe for recipe in datasets if recipe.has_images]
+    # A dataset with several levels contributes the images of one level.
+    by_dataset = {recipe.dataset: recipe for recipe in with_images if needs_calibration(recipe)}
+    recipes = list(by_dataset.values())
+    if not recipes:
+        return
+    for recipe in recipes:
+        run(recipe, "curate", yes=True)
+    storage = recipes[0].storage
+    with leases.use_workspace(storage):
+        documents = [
+            load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset)) for recipe in recipes
+        ]
+        calibrate_tokenizer(recipes[0], *documents)
+
+
+def _has_other_level(recipe: Recipe, others: Iterable[Recipe]) -> bool:
+    """Return whether any of ``others`` writes the documents of this dataset at another level."""
+    return any(other.dataset == recipe.dataset and other.level != recipe.level for other in others)
+
+
+def _select_documents(recipe: Recipe) -> None:
+    """Point ``documents/<dataset>`` to the recipe's level, if these documents are up to date."""
+    # Without tokens, the documents are the last table of the pipeline.
+    documents = compare_recipe(recipe, with_tokens=False)[-1]
+    if documents.record is not None and not documents.is_outdated:
+        save_record(recipe.storage, documents.record)
+
+
+def _prepare_component(
+    mixture: Mixture, component: MixtureComponent, recipe: Recipe | None
+) -> PackComponent:
+    """Return the stored tables from which a mixture component is packed.
+
+    The options ``chat`` and ``where`` need additional tables, which are written here. ``recipe`` is
+    None if the component names existing tokens instead of a recipe.
+    """
+    storage = mixture.storage
+    if recipe is None:
+        assert component.tokens is not None
+        dataset = dataset_of(storage, component.tokens)
+        return load_component(storage, component, component.tokens, dataset)
+    loaded = load_component(storage, component, recipe.tokens_name, recipe.dataset)
+    if component.chat:
+        documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
+        phases = chat_phases(recipe, documents, loaded.tables)
+        tokens, *noise_variants = [materialize(storage, phase) for phase in phases]
+        loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
+    if component.where is not None:
+        # Apply `where` as a rule to the samples and scores from which the dataset was decided.
+        decisions = loaded.decisions[0]  # Any further table has the decisions on captions.
+        samples = (
+            load_input(storage, decisions, Tables.SAMPLES.of(source.name))
+            for source in recipe.sources
+        )
+        stored = Run(recipe, load_stored)
+        scored = deduplicate(stored, score(stored, tuple(samples))).parts
+        # A sample that a person keeps in the dataset does not belong to every component.
+        scored = tuple(replace(part, overrides=None) for part in scored)
+        rules = Decide(rules=(Rule(name="where", keep=component.where),))
+        name = f"{mixture.name}-{component.name}"
+        selection = Decision(name, scored, rules, "component_decisions")
+        loaded = replace(loaded, where=(materialize(storage, selection),))
+    return loaded
+
+
+def restore_default_documents(
+    mixture: Mixture, folder: Path, recipes: Mapping[str, Recipe]
+) -> None:
+    """Point ``documents/<dataset>`` back to the level (image size) of the dataset's own recipe.
+
+    A mixture may have written the documents at another level, but views, reports and tokenizer
+    training read the table by its name. Outdated documents are not restored.
+    """
+    for component in mixture.components:
+        if component.recipe is None:
+            continue
+        original_recipe = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
+        if _has_other_level(original_recipe, recipes.values()):
+            _select_documents(original_recipe)

@@ -1,0 +1,81 @@
+"""The stage `build_documents` for images: a cropped image and its text (paper, 5.1 and 5.2)."""
+
+from dataclasses import replace
+
+from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.sources.parts import dataset_parts
+from nextscale.pipelines.stages.build_documents.write_documents import write_documents
+from nextscale.pipelines.stages.context import Curated, Run, score_columns
+from nextscale.pipelines.stages.recaption.choices import (
+    UsableChoicesInput,
+    variant_conditions,
+)
+from nextscale.pipelines.stages.recaption.images import CaptionedImages
+
+
+def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> TableRecord:
+    """Write one document for each image whose caption has passed the rules."""
+    return write_documents(run, document_phase(run.recipe, *captioned))
+
+
+def text_scores(recipe: ImageRecipe) -> tuple[str, ...]:
+    """Return the score columns that the documents' text templates refer to."""
+    names = recipe.documents.operator.text_columns
+    return tuple(name for name in names if name not in (*SAMPLE_COLUMNS, "text"))
+
+
+def document_phase(
+    recipe: ImageRecipe, curated: Curated, captions: TableRecord, decisions: TableRecord
+) -> Phase:
+    """Return the phase that combines each kept image with its captions into a training document.
+
+    The images are cropped to the sizes of the tokenizer's schedules.
+
+    Args:
+        recipe: The dataset's recipe.
+        curated: The dataset's samples and scores.
+        captions: The dataset's table of captions.
+        decisions: The decisions of the caption rules if there are any, or else of the main rules.
+    """
+    section = recipe.documents
+    parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
+    # Cropping an image's bars needs the score `crop`, which only exists if images are scored.
+    crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
+    score_names = text_scores(recipe)
+    if crop_bars:
+        score_names += ("crop",)
+    scores = score_columns(recipe, curated, score_names)
+    operator = replace(
+        section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
+    )
+
+    return Phase(
+        table=Tables.DOCUMENTS.of(recipe.dataset),
+        key="doc_id",
+        schema=DOCUMENTS,
+        input=UsableChoicesInput(
+            parts,
+            decisions,
+            captions,
+            document=(recipe.dataset, section.task),
+            inversion=section.inversion,
+            inversion_seed=section.inversion_seed,
+            conditions=variant_conditions(recipe.captions.rules),
+            scores=scores,
+            has_other_text=section.has_other_text,
+            overrides=curated.overrides,
+            inherited=curated.inherited,
+        ),
+        num_parts=len(parts),
+        operators=(operator,),
+        pool=section.pool,
+        inputs=(*curated.samples, captions, *scores.groups, decisions),
+        spec={"dataset": recipe.dataset},
+        row_filter=section.tasks,
+        metadata={"level": section.level, "dataset": recipe.dataset},
+    )

@@ -1,0 +1,80 @@
+"""What the stages of a DAG share: the run, and the tables that they pass on."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Generic, Literal, TypeVar, get_args
+
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.pipelines.engine.table import Table, TableAction, materialize
+from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
+from nextscale.pipelines.sources.index import Listings
+from nextscale.pipelines.stages.inputs import ScoreColumns
+
+Step = Literal["curate", "tokenize", "pack", "train"]
+STEPS: tuple[Step, ...] = get_args(Step)
+
+R = TypeVar("R", bound=Recipe, covariant=True)
+
+
+@dataclass(frozen=True)
+class Run(Generic[R]):
+    """One pass through a DAG. Each stage describes its tables, and passes them to `update`."""
+
+    recipe: R
+    # What happens to each table. `materialize` computes its outdated rows. `nextscale status` only
+    # compares fingerprints, and `workspace retry` selects failed rows.
+    action: TableAction = materialize
+    listings: Listings | None = None  # The files of each source, or None to list them.
+    # Without steps, the DAG ends at the documents, and has no effect besides its `action`.
+    steps: Sequence[Step] = ()
+    # Whether to raise `SourcesChangedError` if the `listings` are outdated after the documents.
+    watches_sources: bool = False
+    name: str = ""  # The recipe's file, for commands in error messages.
+
+    def update(self, table: Table) -> TableRecord:
+        """Apply the action to a table, and return the table's record."""
+        return self.action(self.recipe.storage, table)
+
+
+class SourcesChangedError(Exception):
+    """Files have changed while they were being read, so the DAG must start again."""
+
+    def __init__(self, listings: Listings) -> None:
+        self.listings = listings  # The current files of each source.
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scored:
+    """The tables of a dataset up to its scores and duplicates."""
+
+    samples: tuple[TableRecord, ...]  # One table per source.
+    groups: Mapping[str, tuple[TableRecord, ...]]  # Each source's score tables, by source name.
+    parts: tuple[ScoredPart, ...]  # Each part of the samples, with the tables that rules may read.
+    overrides: TableRecord | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Curated(Scored):
+    """The tables of a dataset up to its decisions."""
+
+    decisions: TableRecord
+    inherited: TableRecord | None = None  # The captions that images get from their copies.
+
+
+def score_columns(recipe: Recipe, scored: Scored, names: Sequence[str]) -> ScoreColumns:
+    """Find the score tables that contain the columns ``names``, for a later phase to read."""
+    # Every source has one table per score group, in the order of these schemas.
+    group_mask = [any(name in schema.names for name in names) for schema in score_schemas(recipe)]
+    if not any(group_mask):
+        return ScoreColumns()
+
+    tables: tuple[TableRecord, ...] = ()
+    for source_tables in scored.groups.values():
+        tables += select_tables(source_tables, group_mask)
+    return ScoreColumns(tuple(names), tables)
+
+
+def select_tables(tables: Iterable[TableRecord], mask: Iterable[bool]) -> tuple[TableRecord, ...]:
+    """Return the tables whose entry in ``mask`` is true."""
+    return tuple(table for table, is_selected in zip(tables, mask, strict=True) if is_selected)

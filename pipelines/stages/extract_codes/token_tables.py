@@ -1,0 +1,135 @@
+"""The phases that convert documents to text tokens and multi-scale visual codes."""
+
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import FEATURES, TOKENS
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.table import TableAction, materialize
+from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
+from nextscale.pipelines.stages.inputs import DocumentInput, FeaturesInput, KnownCodesInput
+from nextscale.pipelines.stages.pack.noise_variants import noise_variant_table
+from nextscale.tokenize_offline import text
+from nextscale.tokenize_offline.extract_features import ExtractFeatures
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+
+logger = logging.getLogger(__name__)
+
+
+def update_tokens(
+    recipe: Recipe, documents: TableRecord, run: TableAction = materialize
+) -> list[TableRecord]:
+    """Apply ``run`` to the token table of each noise variant, and return their records.
+
+    With several variants, images are encoded once, into ``features/<dataset>-<level>``. This table
+    is only a cache: the tokens have the same bytes and fingerprints without it.
+    """
+    assert recipe.tokenize is not None
+    phases = token_phases(recipe, documents)
+    if len(phases) > 1:
+        feature_phase = replace(
+            phases[0],
+            table=Tables.FEATURES.of(recipe.tokens_name),
+            schema=FEATURES,
+            operators=(ExtractFeatures.for_codes(recipe.tokenize.operator),),
+            metadata={},
+        )
+        features = run(recipe.storage, feature_phase)
+        if features.fingerprint == feature_phase.fingerprint:  # A dry run may leave it outdated.
+            phases = [replace(phase, input=FeaturesInput(documents, features)) for phase in phases]
+
+    tokens = []
+    while phases:  # A finished phase is dropped, because its operator holds the loaded tokenizer.
+        tokens.append(run(recipe.storage, phases.pop(0)))
+    return tokens
+
+
+def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
+    """Return the phases that tokenize the documents: one for each of ``tokenize.noise_variants``.
+
+    The first one writes ``tokens/<dataset>-<level>``. The other tables differ from it only in the
+    noise of self-correction.
+    """
+    section = recipe.tokenize
+    assert section is not None
+    pool = _choose_pool(recipe, section)
+
+    phases = []
+    for number in range(section.noise_variants):
+        operator = replace(section.operator, noise_variant=section.operator.noise_variant + number)
+        phase = Phase(
+            table=noise_variant_table(recipe.tokens_name, number),
+            key="doc_id",
+            schema=TOKENS,
+            input=DocumentInput(documents),
+            num_parts=len(documents.parts),
+            operators=(operator,),
+            pool=pool,
+            inputs=(documents,),
+            metadata=operator.metadata,
+            # Two units fill a batch better than one, because the last unit of a part is smaller.
+            gpu_unit_rows=max(pool.batch_rows, pool.device_rows // 2),
+        )
+        phases.append(phase)
+    return phases
+
+
+def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
+    """Return the worker settings for tokenizing, with a default for ``gpu_batch_rows``.
+
+    A forward pass only takes images of one aspect ratio, and is padded if there are too few. A GPU
+    worker therefore receives the documents for several passes at once (``gpu_images`` images).
+    """
+    pool = section.pool
+    if not recipe.has_images:
+        return replace(pool, num_gpus=0)
+    num_documents = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
+    return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or num_documents)
+
+
+def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
+    """Warn once if any recipe encodes images with the bundled tokenizer, which is for demos."""
+    with_images = (recipe for recipe in recipes if recipe.has_images)
+    if any(recipe.tokenizer == Nextscale() for recipe in with_images):
+        logger.warning(
+            "note: the codes of the bundled tokenizer are only for demonstrations, because they "
+            "lose faces and letters. For training, set `tokenizer: latent`"
+        )
+
+
+def chat_recipe(recipe: Recipe) -> Recipe:
+    """Derive a recipe that tokenizes documents as chats, into ``tokens/<dataset>-chat-<level>``.
+
+    Raises ConfigError if the text vocabulary lacks the special tokens of ChatML.
+    """
+    assert recipe.tokenize is not None
+    operator = replace(recipe.tokenize.operator, chat=True)
+    section = replace(recipe.tokenize, operator=operator)
+    chats = replace(recipe, dataset=f"{recipe.dataset}-chat", tokenize=section)
+    if text.load(section.operator.vocabulary).turn_tokens is None:
+        raise ConfigError(
+            f"`chat` needs {text.TURN_START}, which the vocabulary {section.operator.vocabulary} "
+            "does not have: remove it, or use another tokenize.operator.vocabulary"
+        )
+    return chats
+
+
+def chat_phases(
+    recipe: Recipe, documents: TableRecord, tokens: Sequence[TableRecord]
+) -> list[Phase]:
+    """Return the phases that tokenize the documents as chats, reusing existing image codes.
+
+    ``tokens`` are the tables that `token_phases` has written. No image is encoded, so the phases
+    need no GPU.
+    """
+    phases = []
+    for phase, known in zip(token_phases(chat_recipe(recipe), documents), tokens, strict=True):
+        with_codes = KnownCodesInput(documents, ((documents, known),))
+        cpu_pool = replace(phase.pool, num_gpus=0)
+        phases.append(replace(phase, input=with_codes, pool=cpu_pool))
+    return phases

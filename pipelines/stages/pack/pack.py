@@ -1,0 +1,99 @@
+"""The stage `pack`: WebDataset shards of packs that cost about the same number of FLOPs.
+
+`write_packs` lists the steps, `packing.cost` has the cost model, and `packing.plan` the planner.
+"""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord, hide_table, load_record
+from nextscale.packing.cost import ModelShape
+from nextscale.packing.cost_model import TRAINED, cost_coefficients
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.pack.held_out import is_empty, validation_packs
+from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
+from nextscale.pipelines.stages.pack.spec import PackComponent, count_text_ids
+from nextscale.pipelines.stages.pack.write_packs import PackTable, code_dim_of
+from nextscale.pipelines.stages.train.train import train_config
+from nextscale.tokenize_offline.tokenizers.latent import Latent
+
+logger = logging.getLogger(__name__)
+
+
+def pack(run: Run[Recipe], tokens: Sequence[TableRecord]) -> None:
+    """Update the training packs and the validation packs, unless the run ends before this step.
+
+    ``tokens`` contains the token table, followed by its noise variants.
+    """
+    if "pack" not in run.steps or not tokens:
+        return
+    recipe = run.recipe
+    packs = pack_table(recipe, *tokens)
+    run.update(packs)
+    validation = validation_packs(recipe.validation_name, packs)
+    if recipe.hold_out and not is_empty(recipe.storage, validation):
+        run.update(validation)
+        return
+
+    # Earlier validation packs contain documents that are now trained on.
+    hide_table(recipe.storage, validation.table)
+    if recipe.hold_out:
+        logger.warning(
+            f"  warning: hold_out is {recipe.hold_out}, which selects none of the documents, so "
+            "there are no validation packs: raise it if you need them"
+        )
+
+
+def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:
+    """Describe a dataset's packs, balanced by the recipe's cost model, without writing them."""
+    pack = recipe.pack
+    assert pack is not None
+
+    shape = _trained_shape(recipe, tokens) if pack.cost_model == TRAINED else None
+    coefficients = cost_coefficients(
+        pack.cost_model, vocabulary_of(tokens), pack.checkpointing, shape
+    )
+
+    # The decisions and the held-out samples determine which documents are packed, and how often.
+    kinds = ["decisions"]
+    if recipe.caption_rules:
+        kinds.append("caption_decisions")
+    records = [load_record(recipe.storage, f"{kind}/{recipe.dataset}") for kind in kinds]
+    decisions = tuple(record for record in records if record is not None)
+
+    held_out_record = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
+    held_out = (held_out_record,) if held_out_record is not None and recipe.hold_out else ()
+
+    name = recipe.tokens_name
+    component = PackComponent(
+        name, tokens, noise_variants, decisions, pack.repeats, held_out=held_out
+    )
+    return PackTable(
+        name,
+        (component,),
+        pack.packing,
+        coefficients,
+        pack.slicing,
+        tokenizer=recipe.tokenizer,
+        append=pack.mode == "append",
+        outdated=pack.outdated,
+    )
+
+
+def _trained_shape(recipe: Recipe, tokens: TableRecord) -> ModelShape:
+    """Return the shape of the model that the recipe's ``train`` section trains on these tokens."""
+    settings = train_config(recipe)
+    assert settings is not None  # The recipe has been validated.
+    if settings.initialise_from is not None:
+        from nextscale.trainer.pretrained import with_initial_shape  # This imports PyTorch.
+
+        settings = with_initial_shape(settings)
+
+    vocabulary = vocabulary_of(tokens)
+    if settings.restrict_text_vocabulary:
+        vocabulary = replace(vocabulary, text_size=count_text_ids(recipe.storage, tokens))
+    is_latent = isinstance(recipe.tokenizer, Latent)
+    return settings.model.shape(vocabulary, code_dim_of(recipe.tokenizer), is_latent)
