@@ -40,8 +40,19 @@ from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
 from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
 from .pipelines.engine.pool import Pool as Pool
-from .pipelines.ray_data import score_images as score_images
-from .pipelines.ray_data import score_texts as score_texts
+from .pipelines.ray_data.resample import resample as resample
+from .pipelines.ray_data.stages import add_ids as add_ids
+from .pipelines.ray_data.stages import build_clip_documents as build_clip_documents
+from .pipelines.ray_data.stages import build_image_documents as build_image_documents
+from .pipelines.ray_data.stages import extract_codes as extract_codes
+from .pipelines.ray_data.stages import recaption_clips as recaption_clips
+from .pipelines.ray_data.stages import recaption_images as recaption_images
+from .pipelines.ray_data.stages import score_clips as score_clips
+from .pipelines.ray_data.stages import score_images as score_images
+from .pipelines.ray_data.stages import score_texts as score_texts
+from .pipelines.ray_data.stages import select_frames as select_frames
+from .pipelines.ray_data.write_packs import WrittenPacks as WrittenPacks
+from .pipelines.ray_data.write_packs import write_packs as write_packs
 from .pipelines.recipes.images import Captions as Captions
 from .pipelines.recipes.images import ImageDocuments as ImageDocuments
 from .pipelines.recipes.images import ImageRecipe as ImageRecipe
@@ -66,5 +77,6 @@ from .pipelines.tools.api import connect as connect
 from .pipelines.tools.api import init as init
 from .pipelines.tools.api import open as open
 from .pipelines.tools.reports.notebook import Samples as Samples
+from .tokenize_offline.extract_codes import ExtractCodes as ExtractCodes
 
 __version__: str

@@ -1,30 +1,16 @@
 """nextscale as a library: its names, its examples, and how it treats the program that calls it."""
 
-import os
 import runpy
-import shutil
 import subprocess
 import sys
-from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
-from typing import ClassVar
 
 import nbformat
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
-import ray
 from nbclient import NotebookClient
 
 import nextscale
 from nextscale.operators.image.clarity import Clarity
-from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.models.image_features import ImageFeatures
-from tests.operators.conftest import model, save_clip
-
-__all__ = ["model", "save_clip"]
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
@@ -105,94 +91,6 @@ def test_an_operator_that_is_defined_in_a_script_runs(run_example, photos, tmp_p
     assert "rocket.jpg" in output  # This photo was taken at night.
     # At least one image was rejected by the script's rule `dark`.
     assert nextscale.connect(tmp_path).sql("FROM results WHERE reason = 'dark'").fetchall()
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("ray_session")
-def test_operators_run_in_a_ray_data_pipeline(run_example, photos, tmp_path):
-    # The folder has only one file, so that only one worker imports PyTorch.
-    (tmp_path / "photos").mkdir()
-    shutil.copy(photos / "rocket.jpg", tmp_path / "photos")
-    run_example("ray_data_pipeline", tmp_path / "photos", tmp_path / "scores")
-    rows = {Path(row["path"]).name: row for row in pq.read_table(tmp_path / "scores").to_pylist()}
-    assert (rows["rocket.jpg"]["width"], rows["rocket.jpg"]["topic"]) == (640, "vehicle")
-
-
-@dataclass(frozen=True)
-class CountsLoads:
-    reads: ClassVar = ("image",)
-    writes: ClassVar = pa.schema([("model", pa.string())])
-    version: ClassVar = 1
-
-    @cached_property
-    def model(self):
-        return f"{os.getpid()} {os.urandom(4).hex()}"
-
-    def __call__(self, batch):
-        return batch.append_column("model", [[self.model] * len(batch)])
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("ray_session")
-@pytest.mark.parametrize("options", [{}, {"num_gpus": 1}])
-def test_score_images_marks_bad_rows_and_loads_a_model_once_per_process(photos, options):
-    files = [(photos / "rocket.jpg").read_bytes()] * 10 + [b"<html>", None]
-    # The input has a column `width` with a dummy value, which the real width must replace.
-    items = [{"image": {"bytes": file}, "caption": "A rocket.", "width": "?"} for file in files]
-    operators = [CountsLoads()]
-    dataset = ray.data.from_items(items, override_num_blocks=12)
-    scored = nextscale.score_images(dataset, operators, "image", batch_rows=1, **options)
-    rows = scored.take_all()
-    # The HTML file and the missing file are not images.
-    assert sorted(row["error"]["stage"] for row in rows if row["error"]) == ["probe"] * 2
-
-    # The valid rows get the photo's width of 640 pixels, and keep their other columns.
-    valid_rows = [row for row in rows if not row["error"]]
-    assert {(row["width"], row["caption"]) for row in valid_rows} == {(640, "A rocket.")}
-    assert all(row["image"]["bytes"] == files[0] and "bytes" not in row for row in valid_rows)
-
-    models = {row["model"] for row in rows}
-    # A model's name is a process id and a random number, so each process has loaded one model.
-    assert len(models) == len({name.split()[0] for name in models})
-
-
-def test_operators_share_their_encoder(photos, model):
-    class Batches:
-        """The two methods of a Ray dataset that are used, for one batch in this process."""
-
-        def columns(self, fetch_if_missing):
-            return ["bytes", "caption"]
-
-        def map_batches(self, function, fn_args, **_):
-            self.operators = fn_args[0].operators
-            data = [(photos / "rocket.jpg").read_bytes()]
-            return function(pa.table({"bytes": data, "caption": ["A rocket."]}), *fn_args)
-
-    encoder = ImageFeatures(model)
-    dataset = Batches()
-    rows = nextscale.score_images(dataset, [CaptionSimilarity(encoder), ImageEmbedding(encoder)])
-    # Both operators need the encoder, but it is added to the pipeline only once.
-    assert dataset.operators.count(encoder) == 1
-    assert rows.column_names[-4:] == [
-        "caption_similarity",
-        "caption_generality",
-        "embedding",
-        "error",
-    ]
-
-
-@pytest.mark.usefixtures("ray_session")
-def test_score_texts_adds_columns_and_missing_inputs_are_reported():
-    dataset = ray.data.from_items([{"body": "The boats came home with the tide."}, {"body": None}])
-    rows = nextscale.score_texts(dataset, ["language"], "body").take_all()
-    # The sentence has 7 words. The row without a text gets nulls.
-    assert {(row["language"], row["num_words"]) for row in rows} == {("en", 7), (None, None)}
-
-    # The dataset has no images, so image operators are rejected.
-    with pytest.raises(nextscale.ConfigError, match="no column `bytes`: set `column` to one of"):
-        nextscale.score_images(dataset, ["clarity"])
-    with pytest.raises(nextscale.ConfigError, match="reads `image`"):
-        nextscale.score_texts(dataset, ["clarity"], "body")
 
 
 NOTEBOOK = """

@@ -155,7 +155,9 @@ def _default(field: dataclasses.Field) -> str:
 API = {  # the public names by heading; all others are sections of recipes
     "Datasets": "open init Dataset Samples RunResult",
     "Workspaces and experiments": "run connect compare",
-    "Scores in your Ray pipeline": "score_images score_texts",
+    "Stages for your Ray dataset": "add_ids score_images score_clips score_texts resample "
+    "select_frames recaption_images recaption_clips build_image_documents build_clip_documents "
+    "extract_codes write_packs WrittenPacks",
     "Packs and models": "open_packs Packs PackStream decode_documents layout load_codebook "
     "TrainedModel",
     "Parts for your own trainer": "pack_tensors sequence_tensors PackTensors InputEmbedding "

@@ -20,6 +20,11 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 logger = logging.getLogger(__name__)
 
+DEMONSTRATION_NOTE = (
+    "note: the codes of the bundled tokenizer are only for demonstrations, because they lose faces "
+    "and letters. For training, set `tokenizer: latent`"
+)
+
 
 def update_tokens(
     recipe: Recipe, documents: TableRecord, run: TableAction = materialize
@@ -96,10 +101,7 @@ def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
     """Warn once if any recipe encodes images with the bundled tokenizer, which is for demos."""
     with_images = (recipe for recipe in recipes if recipe.has_images)
     if any(recipe.tokenizer == Nextscale() for recipe in with_images):
-        logger.warning(
-            "note: the codes of the bundled tokenizer are only for demonstrations, because they "
-            "lose faces and letters. For training, set `tokenizer: latent`"
-        )
+        logger.warning(DEMONSTRATION_NOTE)
 
 
 def chat_recipe(recipe: Recipe) -> Recipe:

@@ -1,0 +1,90 @@
+"""Operators that do for a Ray dataset what a recipe's index, inputs and rules do."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import doc_id, sample_id, uniform
+from nextscale.operators.columns import append_results, append_rows, compute_rows
+
+
+@dataclass(frozen=True)
+class SampleIds:
+    """Write the ids that a recipe gives the samples of ``source``, whose keys are in ``key``."""
+
+    writes: ClassVar[pa.Schema] = pa.schema([("sample_id", pa.string()), ("source", pa.string())])
+
+    key: str
+    source: str
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (self.key, "error")
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        rows = compute_rows(errors, "index", batch[self.key].to_pylist(), self._identify)
+        batch = batch.drop_columns({self.key}.intersection(self.writes.names))
+        return append_rows(batch, self.writes, rows, errors)
+
+    def _identify(self, key: object) -> dict[str, str]:
+        if key is None:
+            raise DecodeError("no_key", f"`{self.key}` is null")
+        return {"sample_id": sample_id(self.source, str(key)), "source": self.source}
+
+
+@dataclass(frozen=True)
+class DocumentIds:
+    """Write the task and the id of each sample's document, as a recipe of ``dataset`` does."""
+
+    reads: ClassVar[tuple[str, ...]] = ("sample_id", "error")
+    writes: ClassVar[pa.Schema] = pa.schema([("doc_id", pa.string()), ("task", pa.string())])
+
+    dataset: str
+    task: str
+    inversion: float = 0.0  # This fraction of the documents has the task `i2t` instead.
+    inversion_seed: int = 0
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        rows = compute_rows(errors, "documents", batch["sample_id"].to_pylist(), self._identify)
+        return append_rows(batch, self.writes, rows, errors)
+
+    def _identify(self, id_: str | None) -> dict[str, str]:
+        if id_ is None:
+            raise DecodeError("no_id", "`sample_id` is null")
+        task = "i2t" if uniform(id_, self.inversion_seed) < self.inversion else self.task
+        return {"doc_id": doc_id(self.dataset, task, [id_]), "task": task}
+
+
+@dataclass(frozen=True)
+class FailBadCaptions:
+    """Fail the rows whose texts have failed a check, which the starters' rules reject too."""
+
+    reads: ClassVar[tuple[str, ...]] = ("checks", "error")
+    writes: ClassVar[pa.Schema] = pa.schema([])
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        compute_rows(errors, "caption", batch["checks"].to_pylist(), _require_no_checks)
+        return append_results(batch, self.writes, {}, errors)
+
+
+def _require_no_checks(failed_checks: list[str] | None) -> None:
+    if failed_checks:
+        raise DecodeError("bad_caption", f"the text fails the checks {', '.join(failed_checks)}")
+
+
+@dataclass(frozen=True)
+class CodesId:
+    """Write a hash of the settings of the codes, so that `write_packs` cannot mislabel them."""
+
+    reads: ClassVar[tuple[str, ...]] = ("error",)
+    writes: ClassVar[pa.Schema] = pa.schema([("codes_id", pa.string())])
+
+    value: str
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        return batch.append_column("codes_id", pa.repeat(self.value, len(batch)))

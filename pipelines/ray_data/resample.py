@@ -1,0 +1,102 @@
+"""Topic resampling of a Ray dataset, with the quotas of `decisions.balance`."""
+
+import logging
+import tempfile
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import duckdb
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.config import convert
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import databases
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
+from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
+
+if TYPE_CHECKING:
+    from ray.data import Dataset
+
+logger = logging.getLogger(__name__)
+
+MEMORY_LIMIT = "512MB"  # DuckDB spills the ids and topics to the driver's disk above this size.
+
+
+def resample(
+    dataset: "Dataset", settings: Balance | Mapping[str, Any], *, materialize: bool = True
+) -> "Dataset":
+    """Drop rows of frequent topics, as a recipe does with the same ids (paper, 5.2 and 5.4).
+
+    This call runs the dataset, because it has to count the topics. Rows with an error, and rows
+    without a topic, all stay.
+
+    Args:
+        dataset: A dataset with ``sample_id``, and with ``topic`` from the operator `topics`.
+        settings: The section ``decide.balance`` of a recipe, such as ``{"share": 0.9}``. Its
+            ``by`` must be the name of a column.
+        materialize: Whether to keep all rows in Ray's object store, so that they are computed only
+            once. For large data, write the scored rows to Parquet, read them again, and pass False.
+
+    Raises:
+        ConfigError: The settings are invalid or repeat rows, or a column is missing.
+    """
+    balance = convert(settings, Balance, "balance")
+    if balance.max_repeats > 1:
+        raise ConfigError(
+            f"resample: max_repeats is {balance.max_repeats}, but only recipes repeat rows: use 1"
+        )
+    schema = known_schema(dataset)
+    if schema is not None:
+        check_columns("resample", schema, ["sample_id", balance.by])
+
+    if materialize:
+        with worker_errors(dataset):
+            dataset = dataset.materialize()
+    quota = _compute_quota(dataset, balance)
+
+    def filter_and_resample(batch: pa.Table) -> pa.Table:
+        rows = _topics_of(batch, balance).append_column("row", pa.arange(0, len(batch)))
+        with duckdb.connect(config={"threads": 1}) as con:
+            con.register("rows", rows)
+            con.register("quota", quota)
+            kept = con.sql(
+                "SELECT row FROM rows LEFT JOIN quota USING (topic) "
+                f"WHERE {repeats_sql(balance)} > 0 ORDER BY row"
+            ).to_arrow_table()
+        return batch.take(kept["row"])
+
+    return dataset.map_batches(filter_and_resample, batch_format="pyarrow", batch_size=None)
+
+
+def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
+    """Return the table ``quota`` of `prepare_quota`, which has one row for each topic."""
+
+    def list_topics(batch: pa.Table) -> pa.Table:
+        return _topics_of(batch, balance)
+
+    topics = dataset.map_batches(list_topics, batch_format="pyarrow", batch_size=None)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        databases.open_database(Storage(folder), MEMORY_LIMIT) as con,
+    ):
+        con.execute("CREATE TABLE topics (topic VARCHAR, sample_id VARCHAR)")
+        with worker_errors(topics):
+            for batch in topics.iter_batches(batch_size=None, batch_format="pyarrow"):
+                con.from_arrow(batch).insert_into("topics")
+        prepare_quota(con, "FROM topics", balance)
+
+        quota = con.sql("FROM quota").to_arrow_table()
+        for topic in absent_topics(con, balance):
+            logger.warning(f"  warning: resample names the topic `{topic}`, which no row has")
+        return quota
+
+
+def _topics_of(batch: pa.Table, balance: Balance) -> pa.Table:
+    """Return each row's topic and id. The topic is null for rows that cannot be resampled."""
+    check_columns("resample", batch.schema, ["sample_id", balance.by])
+    ids = batch["sample_id"].cast(pa.string())
+    is_usable = pc.and_(errors_of(batch).is_null(), ids.is_valid())
+    topics = pc.if_else(is_usable, batch[balance.by].cast(pa.string()), None)
+    return pa.table({"topic": topics, "sample_id": ids})

@@ -1,0 +1,312 @@
+"""Apply operators to the rows of a user's Ray dataset, with ``map_batches``.
+
+Without GPUs, one task runs all operators. With GPUs, they are divided as in recipes (see
+`engine.stages`): tasks decode on CPUs, actors run the networks, and tasks finish the rows.
+"""
+
+import json
+import os
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE, FRAMES, SAMPLES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.user_errors import explain_errors
+from nextscale.operators.columns import append_results, compute_rows
+from nextscale.operators.operator import Operator, prepare_operators
+from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
+from nextscale.pipelines.engine.stages import Stages, split_stages
+
+if TYPE_CHECKING:
+    from ray.data import Dataset
+
+# The user's columns pass the operators with this prefix, so that their names cannot collide.
+_OWN = "_own_"
+_TYPES = {column.name: column.type for column in (*SAMPLES, *FRAMES)}
+_TYPES |= {"text": pa.string(), "crop": pa.string()}
+_HOW_TO_ADD = {
+    "sample_id": "call `nextscale.add_ids` first",
+    "caption": "rename the column with the given captions",
+    "text": "recaption the rows first, or rename the column with their captions",
+    "candidates": "call `nextscale.select_frames` first",
+    "transitions": "call `nextscale.recaption_clips` first",
+    "doc_id": "call `nextscale.build_image_documents` or `build_clip_documents` first",
+    "codes_id": "call `nextscale.extract_codes` first",
+}
+
+
+class Media(NamedTuple):
+    """The user's column that the first operator decodes."""
+
+    column: str
+    kind: Literal["image", "text", "video"]
+
+
+@dataclass(frozen=True)
+class Step:
+    """Operators, and the columns that connect them to a dataset. Unpickled copies compare equal."""
+
+    name: str  # The name of the stage, for messages and Ray's dashboard.
+    operators: tuple[Operator, ...] = field(compare=False)
+    outputs: tuple[str, ...]  # The columns that the dataset gets, besides `error`.
+    media: Media | None = None
+    # The values of the columns that operators read, but that the dataset may lack.
+    defaults: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    consumed: tuple[str, ...] = ()  # The large columns that the outputs replace.
+    folder: str = field(default_factory=os.getcwd)  # Relative paths of videos start here.
+    token: uuid.UUID = field(default_factory=uuid.uuid4)  # It identifies the step in all processes.
+
+    @cached_property
+    def stages(self) -> Stages:
+        return split_stages(self.operators)
+
+    @cached_property
+    def inputs(self) -> tuple[str, ...]:
+        """The columns of the dataset that operators read, besides the media and ``error``."""
+        known = {"error", "bytes", "file"}
+        names = list(self.defaults)
+        for operator in self.operators:
+            names += [name for name in operator.reads if name not in known]
+            known.update(operator.writes.names)
+        # No dataset provides decoded media, so `check_reads` reports operators that lack them.
+        return tuple(name for name in dict.fromkeys(names) if not is_transient(name))
+
+    def check(self, schema: pa.Schema) -> None:
+        """Raise ConfigError if the dataset lacks a column, or has one with a wrong type."""
+        if self.media is not None:
+            _check_media(self.name, schema, self.media)
+        needed = [name for name in self.inputs if name in schema.names or name not in self.defaults]
+        check_columns(self.name, schema, needed)
+
+    def run(self, batch: pa.Table) -> pa.Table:
+        """Return the batch with the outputs of all operators."""
+        return self._to_result(self.stages.run(self.stages.operators, self._to_rows(batch)))
+
+    def prepare(self, batch: pa.Table) -> pa.Table:
+        """Run the operators before the GPU, and add the inputs of its networks."""
+        rows = self.stages.run(self.stages.before, self._to_rows(batch))
+        own_columns = [name for name in rows.column_names if name.startswith(_OWN)]
+        return self.stages.preprocess(rows, [*own_columns, *self.outputs])
+
+    def finish(self, rows: pa.Table) -> pa.Table:
+        """Run the operators after the GPU, and return the batch with all outputs."""
+        return self._to_result(self.stages.run(self.stages.after, rows))
+
+    def _to_rows(self, batch: pa.Table) -> pa.Table:
+        """Return the columns that the operators read, and the user's columns with their prefix."""
+        self.check(batch.schema)
+        columns = {"error": errors_of(batch)}
+        for name in self.inputs:
+            if name not in batch.column_names:
+                columns[name] = pa.repeat(pa.scalar(self.defaults[name], _TYPES[name]), len(batch))
+            else:
+                columns[name] = batch[name].cast(_TYPES[name]) if name in _TYPES else batch[name]
+
+        replaced = {*self.outputs, *self.consumed, "error"}
+        own = {_OWN + name: batch[name] for name in batch.column_names if name not in replaced}
+        rows = pa.table(own | columns)
+        if self.media is None:
+            return rows
+        values = batch[self.media.column]
+        if self.media.kind == "video":
+            return _locate_videos(values, rows, self.folder)
+        return rows.append_column("bytes", _to_files(values, self.media.kind))
+
+    def _to_result(self, rows: pa.Table) -> pa.Table:
+        """Return the user's columns with their own names, followed by the outputs."""
+        own_columns = [name for name in rows.column_names if name.startswith(_OWN)]
+        columns = {name.removeprefix(_OWN): rows[name] for name in own_columns}
+        return pa.table(columns | {name: rows[name] for name in (*self.outputs, "error")})
+
+
+def results_of(operators: Iterable[Operator]) -> tuple[str, ...]:
+    """Return the columns that operators write, without decoded media and features."""
+    names = (name for operator in operators for name in operator.writes.names)
+    return tuple(name for name in dict.fromkeys(names) if not is_transient(name))
+
+
+def map_step(
+    dataset: "Dataset", step: Step, batch_rows: int | None, options: Mapping[str, Any]
+) -> "Dataset":
+    """Check a step, and add it to a dataset. With ``num_gpus``, the options apply to the actors.
+
+    Raises:
+        ConfigError: Weights are missing, or Ray knows the columns and they do not suit the step.
+    """
+    decoded = "file" if step.media and step.media.kind == "video" else "bytes"
+    check_reads(step.name, (*step.inputs, decoded, "error"), step.operators)
+    schema = known_schema(dataset)
+    if schema is not None:
+        step.check(schema)
+    with explain_errors():
+        check_weights(step.operators)
+        prepare_operators(step.operators)
+
+    batches: dict[str, Any] = {"batch_format": "pyarrow", "batch_size": batch_rows}
+    if not options.get("num_gpus"):
+        return dataset.map_batches(_as_task(step.name, step, Step.run), **batches, **options)
+    if not step.stages.device:
+        raise ConfigError(f"{step.name}: none of its operators uses a GPU: remove `num_gpus`")
+
+    dataset = dataset.map_batches(_as_task(f"{step.name}.prepare", step, Step.prepare), **batches)
+    actor = type(step.name, (_GpuActor,), {})  # Ray's dashboard shows the name of the class.
+    dataset = dataset.map_batches(actor, fn_constructor_args=(step,), **batches, **options)
+    return dataset.map_batches(_as_task(f"{step.name}.finish", step, Step.finish), **batches)
+
+
+class _GpuActor:
+    """Runs a step's networks, because Ray ends the process of a GPU task after each call."""
+
+    def __init__(self, step: Step) -> None:
+        self.step = step
+
+    def __call__(self, rows: pa.Table) -> pa.Table:
+        return self.step.stages.infer(rows)
+
+
+def _as_task(
+    name: str, step: Step, method: Callable[[Step, pa.Table], pa.Table]
+) -> Callable[[Any], pa.Table]:
+    """Return a function that calls a method of the step, and that Ray's dashboard shows by name."""
+
+    def task(batch: pa.Table) -> pa.Table:
+        return method(_first_copy(step), batch)
+
+    task.__name__ = name
+    return task
+
+
+@lru_cache(maxsize=8)
+def _first_copy(step: Step) -> Step:
+    """Return the first equal step that this process has seen, whose models are loaded.
+
+    Ray unpickles a new copy for each task, which would load the models again.
+    """
+    return step
+
+
+@contextmanager
+def worker_errors(dataset: "Dataset") -> Iterator[None]:
+    """While a dataset runs, raise a worker's NextscaleError without the text that Ray adds."""
+    from ray.exceptions import RayTaskError
+
+    # By default, Ray Data only sends the text of an exception.
+    setting = dataset.context.raise_original_map_exception
+    dataset.context.raise_original_map_exception = True
+    try:
+        yield
+    except RayTaskError as error:
+        if isinstance(error.cause, NextscaleError):
+            message = str(error.cause).partition("\n")[0]
+            raise type(error.cause)(message) from None
+        raise
+    finally:
+        dataset.context.raise_original_map_exception = setting
+
+
+def known_schema(dataset: "Dataset") -> pa.Schema | None:
+    """Return a dataset's Arrow schema if Ray knows it without running the dataset."""
+    schema = dataset.schema(fetch_if_missing=False)
+    has_arrow_schema = schema is not None and isinstance(schema.base_schema, pa.Schema)
+    return schema.base_schema if has_arrow_schema else None
+
+
+def check_columns(stage: str, schema: pa.Schema, names: Sequence[str]) -> None:
+    """Raise ConfigError if a column is missing, or if it or ``error`` has a wrong type."""
+    for name in names:
+        if name not in schema.names:
+            fix = _HOW_TO_ADD.get(name, "add it, or rename another column")
+            raise ConfigError(
+                f"{stage}: the dataset has no column `{name}`, only {', '.join(schema.names)}: "
+                f"{fix}"
+            )
+    for name in (*names, "error"):
+        if name in schema.names and name in _TYPES:
+            type_ = schema.field(name).type
+            if not pa.types.is_null(type_) and _family(type_) != _family(_TYPES[name]):
+                raise ConfigError(
+                    f"{stage}: the column `{name}` is {type_}, expected {_family(_TYPES[name])}: "
+                    "convert or rename it"
+                )
+
+
+def errors_of(batch: pa.Table) -> pa.ChunkedArray | pa.Array:
+    """Return the errors of earlier stages, or nulls if the batch has none."""
+    if "error" not in batch.column_names:
+        return pa.nulls(len(batch), ERROR_TYPE)
+    return batch["error"].cast(ERROR_TYPE)
+
+
+def _family(type_: pa.DataType) -> str:
+    """Return the same name for Arrow types that can be cast to each other without a surprise."""
+    if pa.types.is_dictionary(type_):
+        return _family(type_.value_type)
+    if type_ in (pa.string(), pa.large_string(), pa.string_view()):
+        return "strings"
+    if type_ in (pa.binary(), pa.large_binary(), pa.binary_view()):
+        return "bytes"
+    if pa.types.is_integer(type_) or pa.types.is_floating(type_):
+        return "numbers"
+    if pa.types.is_list(type_) or pa.types.is_large_list(type_):
+        return "lists"
+    if pa.types.is_struct(type_):
+        return f"structs of {', '.join(sorted(child.name for child in type_))}"
+    return str(type_)
+
+
+def _check_media(stage: str, schema: pa.Schema, media: Media) -> None:
+    """Raise ConfigError unless the dataset has the column with the media, in a suitable type."""
+    if media.column not in schema.names:
+        raise ConfigError(
+            f"{stage}: the dataset has no column `{media.column}`: set `column` to one of "
+            f"{', '.join(schema.names)}"
+        )
+    type_ = schema.field(media.column).type
+    expected, fix = {
+        "image": ("bytes", "files, as from ray.data.read_binary_files"),
+        "text": ("strings", "strings"),
+        "video": ("strings", "the paths or URLs of the files"),
+    }[media.kind]
+    # Hugging Face datasets store images as structs.
+    is_struct = media.kind == "image" and pa.types.is_struct(type_) and "bytes" in type_.names
+    value_type = type_.field("bytes").type if is_struct else type_
+    if not pa.types.is_null(value_type) and _family(value_type) != expected:
+        raise ConfigError(f"{stage}: the column `{media.column}` is {type_}: pass {fix}")
+
+
+def _to_files(values: pa.ChunkedArray, kind: str) -> pa.ChunkedArray | pa.Array:
+    """Convert a user's column to the ``bytes`` that operators read: image files or JSON."""
+    if kind == "text":
+        texts = [json.dumps({"text": text}).encode() for text in values.to_pylist()]
+        return pa.array(texts, pa.large_binary())
+    if pa.types.is_struct(values.type):
+        values = pc.struct_field(values, "bytes")
+    return values.cast(pa.large_binary()).fill_null(b"")
+
+
+def _locate_videos(paths: pa.ChunkedArray, rows: pa.Table, folder: str) -> pa.Table:
+    """Append the column ``file`` for the paths of videos, with the times in ``rows``."""
+
+    def locate(path: str | None, span: dict[str, Any]) -> dict[str, Any]:
+        if not path:
+            raise DecodeError("missing_file", "the row has no path")
+        root, uri = os.path.split(path if "://" in path else os.path.join(folder, path))
+        try:
+            _ = Storage(root).fs  # This raises for an unknown scheme.
+        except ConfigError as error:
+            raise DecodeError("bad_path", str(error)) from None
+        return {"root": root, "uri": uri, **span}
+
+    errors = rows["error"].to_pylist()
+    clips = zip(paths.to_pylist(), rows.select(["start_s", "end_s"]).to_pylist(), strict=True)
+    files = compute_rows(errors, "probe", clips, lambda clip: locate(*clip))
+    return append_results(rows, pa.schema([("file", FILE_TYPE)]), {"file": files}, errors)

@@ -1,0 +1,245 @@
+"""Write a Ray dataset of tokenized documents as FLOPs-balanced packs.
+
+Each block becomes a part of a table of tokens, which the stage `pack` of recipes then packs. The
+driver only receives one line for each part.
+"""
+
+import json
+import logging
+import os
+import time
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.config import convert
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import TOKENS, digest
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.catalog_file import write_catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.part_files import encode_part, part_file
+from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.tables import leases, records, versions
+from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.record_format import check_workspace_format
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.user_errors import explain_errors
+from nextscale.packing.cost_model import TRAINED, cost_coefficients
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.ray_data.stages import DEFAULT_NAME, Settings, identify_codes
+from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
+from nextscale.pipelines.recipes.recipe import PackOptions
+from nextscale.pipelines.sources.source import check_name
+from nextscale.pipelines.stages.extract_codes.token_tables import DEMONSTRATION_NOTE
+from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
+from nextscale.pipelines.stages.pack.spec import PackComponent
+from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+
+if TYPE_CHECKING:
+    from ray.data import Dataset
+
+logger = logging.getLogger(__name__)
+
+MEMORY_LIMIT = "512MB"  # DuckDB spills to the driver's disk while it searches for repeated ids.
+_COLUMNS = ("codes_id", *TOKENS.names)
+
+
+class WrittenPacks(NamedTuple):
+    """The result of `write_packs`."""
+
+    path: str  # The folder for `open_packs`, and for the key `packs` of a training recipe.
+    num_packs: int
+    num_rows: int  # The number of rows that the dataset had.
+    left_out: dict[str, int]  # The number of rows that are in no pack, by the reason.
+
+
+def write_packs(
+    dataset: "Dataset",
+    workspace: str | os.PathLike[str],
+    codes: ExtractCodes,
+    settings: Settings = None,
+    *,
+    name: str = DEFAULT_NAME,
+) -> WrittenPacks:
+    """Run a dataset, and write its documents as WebDataset shards of FLOPs-balanced packs.
+
+    Rows with an error, with a repeated ``doc_id``, or with too many tokens for a pack are left out.
+    Their numbers are returned, and logged as a warning. A second call replaces the packs.
+
+    Args:
+        dataset: The result of `extract_codes`.
+        workspace: A folder or URL that all nodes can reach, and that no recipe uses.
+        codes: The settings that `extract_codes` has received.
+        settings: The section ``pack`` of a recipe, without ``repeats``, ``mode`` and ``outdated``.
+        name: The packs are in ``<workspace>/packs/<name>-<level>``.
+
+    Raises:
+        ConfigError: An argument is invalid, a column is missing, or no row can be packed.
+    """
+    options = convert(settings or {}, PackOptions, "pack")
+    if options.cost_model == TRAINED:
+        raise ConfigError("pack.cost_model is `trained`, which needs a recipe: name a preset")
+    check_name("dataset", name)
+    schema = known_schema(dataset)
+    if schema is not None:
+        check_columns("write_packs", schema, _COLUMNS)
+
+    storage = Storage(os.fspath(workspace))
+    packs_name = f"{name}-{codes.level}"
+    with explain_errors():
+        empty_tokens = TableRecord(
+            Tables.TOKENS.of(packs_name), "", identify_codes(codes), "doc_id", (), codes.metadata
+        )
+        vocabulary = vocabulary_of(empty_tokens)
+        cost = cost_coefficients(options.cost_model, vocabulary, options.checkpointing, None)
+        _check_workspace(storage)
+
+        with leases.use_workspace(storage), charge_to(Account("write_packs", name)):
+            tokens, left_out = _write_tokens(dataset, storage, empty_tokens, codes)
+            num_rows = tokens.num_rows + left_out.total()
+            components = (PackComponent(packs_name, tokens),)
+            table = PackTable(
+                packs_name,
+                components,
+                options.packing,
+                cost,
+                options.slicing,
+                tokenizer=codes.tokenizer,
+            )
+            packs = materialize(storage, table)
+            write_catalog(storage)
+        versions.remove_expired(storage, [tokens.table, packs.table])
+
+    left_out.update(packs.metadata["rejected"])
+    if left_out:
+        logger.warning(
+            f"write_packs has left out {left_out.total():,} of {num_rows:,} rows: "
+            f"{_format_counts(left_out)}"
+        )
+    if codes.tokenizer == Nextscale():
+        logger.warning(DEMONSTRATION_NOTE)
+    return WrittenPacks(storage.path(packs.table), packs.num_rows, num_rows, dict(left_out))
+
+
+def _check_workspace(storage: Storage) -> None:
+    """Raise ConfigError if the workspace cannot be written, or belongs to a recipe."""
+    leases.check_lease_support(storage)
+    storage.check(writable=True)
+    check_workspace_format(storage)
+    if storage.exists(Tables.SAMPLES):
+        # A recipe would replace these tables, and its takedowns would not reach these packs.
+        raise ConfigError(f"write_packs: {storage.root} belongs to a recipe: choose another folder")
+
+
+def _write_tokens(
+    dataset: "Dataset", storage: Storage, empty: TableRecord, codes: ExtractCodes
+) -> tuple[TableRecord, Counter[str]]:
+    """Write the valid rows as the table of ``empty``. Return its record, and the left out rows."""
+    started_s = time.time()
+
+    def pack(batch: pa.Table) -> pa.Table:
+        return _write_block(storage, empty, batch)
+
+    parts: set[Part] = set()  # Equal blocks have the same file.
+    left_out: Counter[str] = Counter()
+    num_valid = 0
+    example = None
+    summaries = dataset.map_batches(pack, batch_format="pyarrow", batch_size=None)
+    with worker_errors(summaries):
+        for row in summaries.iter_rows():
+            summary = json.loads(row["summary"])
+            left_out.update(summary["failed"])
+            num_valid += summary["num_valid"]
+            example = example or summary["example"]
+            if summary["part"]:
+                parts.add(Part(**summary["part"]))
+    if not parts:
+        reasons = f" ({_format_counts(left_out)}, such as: {example})" if left_out else ""
+        raise ConfigError(f"write_packs: the dataset has no row without an error{reasons}")
+
+    tokens = _drop_repeated_ids(storage, _with_parts(empty, parts))
+    if tokens.num_rows < num_valid:
+        left_out["repeated_id"] = num_valid - tokens.num_rows
+    return records.finish(storage, tokens, {"operators": (codes,)}, (), started_s), left_out
+
+
+def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> pa.Table:
+    """Write the valid rows of a block as a part, and return one row with a summary in JSON."""
+    check_columns("write_packs", batch.schema, _COLUMNS)
+    if not storage.exists():  # The driver has created it.
+        raise ConfigError(
+            f"write_packs: a worker does not see {storage.root}: use a URL such as s3://bucket/"
+            "folder, or a shared file system"
+        )
+    errors = errors_of(batch)
+    rows = batch.filter(errors.is_null())
+    if set(rows["codes_id"].unique().to_pylist()) - {tokens.row_spec}:
+        raise ConfigError(
+            "write_packs: rows have been tokenized with other settings: pass the same `codes` as "
+            "to `extract_codes`"
+        )
+
+    failures = errors.drop_null().to_pylist()
+    summary = {
+        "part": asdict(_write_part(storage, tokens.table, rows)) if len(rows) else None,
+        "num_valid": len(rows),
+        "failed": Counter(f"{error['stage']}/{error['type']}" for error in failures),
+        "example": failures[0]["message"] if failures else None,
+    }
+    return pa.table({"summary": [json.dumps(summary)]})
+
+
+def _write_part(storage: Storage, table: str, rows: pa.Table) -> Part:
+    """Write the first row of each id to a file. Retries are safe, as its content names it."""
+    first_rows = pc.index_in(rows["doc_id"].unique(), rows["doc_id"].combine_chunks())
+    data = encode_part(rows.take(first_rows), TOKENS, "doc_id")
+    version = content_digest(data)
+    origin = f"rows/{version}"
+    file = part_file(origin, version)
+    storage.write(f"{table}/{file}", data)
+    return Part(file, len(first_rows), 0, origin, version, version)
+
+
+def _drop_repeated_ids(storage: Storage, tokens: TableRecord) -> TableRecord:
+    """Return the table with each ``doc_id`` only in the first part that has it."""
+    with databases.borrow(storage, MEMORY_LIMIT) as con:
+        repeated = con.execute(f"""
+            SELECT part, list(doc_id) FROM (
+                SELECT file_index::INTEGER AS part, doc_id FROM {scan(storage, tokens)}
+                QUALIFY row_number() OVER (PARTITION BY doc_id ORDER BY part) > 1
+            ) GROUP BY part
+        """)
+        tasks = (
+            (storage, tokens.table, tokens.parts[number], ids)
+            for number, ids in iter(repeated.fetchone, None)
+        )
+        replacements = dict(parallel_map(_remove_ids, tasks))
+    parts = (replacements.get(part, part) for part in tokens.parts)
+    return _with_parts(tokens, filter(None, parts))
+
+
+def _remove_ids(
+    storage: Storage, table: str, part: Part, ids: list[str]
+) -> tuple[Part, Part | None]:
+    """Return a part, and its copy without these ids, which is None if no row remains."""
+    rows = storage.read_table(f"{table}/{part.file}").filter(~pc.field("doc_id").isin(ids))
+    return part, _write_part(storage, table, rows) if len(rows) else None
+
+
+def _with_parts(tokens: TableRecord, parts: Iterable[Part]) -> TableRecord:
+    """Return a record with these parts, in an order that does not depend on Ray's scheduling."""
+    ordered = tuple(sorted(parts, key=lambda part: part.origin))
+    return replace(tokens, parts=ordered, fingerprint=digest(*(part.version for part in ordered)))
+
+
+def _format_counts(counts: Counter[str]) -> str:
+    return ", ".join(f"{count:,} {reason}" for reason, count in counts.most_common())
