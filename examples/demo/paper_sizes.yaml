@@ -3,6 +3,8 @@
 
 photos:
   sources.photos.kind: folder
+  duplicates: {}                         # The images are crops of a few photographs.
+  decide.rules.crop.keep: 'true'
   hold_out: 0.15
   hold_out_by: metadata->>'original'     # the crops of a photograph are on one side
   captions.operator: &vlm
@@ -30,7 +32,6 @@ chats: *texts
 clips:
   hold_out: 0.15
   transitions.operator: {engine: transformers, model: HuggingFaceTB/SmolVLM-256M-Instruct, max_tokens: 32}
-  decide.rules.small.keep: least(width, height) >= 256
   # The best 30% of seven clips are two pans, whose frames show no change. So no clip is ranked out.
   decide.rules.clarity.top: 1.0
   decide.rules.aesthetic.top: 1.0

@@ -12,7 +12,7 @@ from nextscale.infra.schema import TASKS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables
 from nextscale.packing.cost_model import TRAINED
-from nextscale.pipelines.recipes.built_in import BUILT_IN
+from nextscale.pipelines.recipes.built_in import built_in_recipes
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import PackOptions, Recipe, check_unique
@@ -139,10 +139,8 @@ def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
     """
     recipe = build_recipe(config.read(find_recipe(path, "dataset"), _UNUSED))
     if recipe.storage.root != mixture.storage.root:
-        if path.parent == BUILT_IN:
-            fix = f"copy it to ./{path.name}, and change it"
-        else:
-            fix = "change either"
+        names = [name for name, file in built_in_recipes().items() if file == path]
+        fix = f"copy it to ./{names[0]}.yaml, and change it" if names else "change either"
         raise ConfigError(
             f"{path} has the workspace {recipe.workspace}, the mixture has {mixture.workspace}: "
             f"{fix}"

@@ -578,7 +578,7 @@ class Modality(ABC):
 
     @property
     def starter(self) -> Path:
-        """The path of the recipe template that `nextscale init` fills in."""
+        """The path of the recipe that `nextscale init` fills in."""
         return Path(__file__).parents[1] / "recipes" / "starters" / f"{self.plural}.yaml"
 
     @abstractmethod

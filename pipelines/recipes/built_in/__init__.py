@@ -4,11 +4,21 @@ from pathlib import Path
 
 BUILT_IN = Path(__file__).parent
 RECIPE_SUFFIXES = (".yaml", ".yml")
+# The paper's recipes for images and videos are stored beside their DAGs.
+PAPER_IMAGES = BUILT_IN.parents[1] / "images.yaml"
+PAPER_VIDEOS = BUILT_IN.parents[1] / "videos.yaml"
+_STORED_ELSEWHERE = {BUILT_IN / "photos.yaml": PAPER_IMAGES, BUILT_IN / "clips.yaml": PAPER_VIDEOS}
+
+
+def built_in_recipes() -> dict[str, Path]:
+    """Return the file of each built-in recipe, by the recipe's name."""
+    paths = sorted([*BUILT_IN.glob("*.yaml"), *_STORED_ELSEWHERE])
+    return {path.stem: _STORED_ELSEWHERE.get(path, path) for path in paths}
 
 
 def is_recipe(name: str) -> bool:
     """Return whether a name refers to a YAML file, or to a built-in recipe that no path shadows."""
-    is_built_in = name.isidentifier() and (BUILT_IN / f"{name}.yaml").exists()
+    is_built_in = name in built_in_recipes()
     return name.endswith(RECIPE_SUFFIXES) or (is_built_in and not Path(name).exists())
 
 
@@ -27,7 +37,8 @@ def recipe_path(name: str | Path, folder: Path = Path()) -> Path:
         candidates.reverse()
     candidates.append(BUILT_IN / f"{name}.yaml")
 
-    for path in candidates:
+    for candidate in candidates:
+        path = _STORED_ELSEWHERE.get(candidate, candidate)
         if path.exists() and not path.is_dir():
             return path
     return Path(name)

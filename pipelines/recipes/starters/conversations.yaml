@@ -2,13 +2,13 @@
 #   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
 
 media: conversation
-dataset: DATASET
-workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
+dataset: conversations
+workspace: workspace/conversations # All tables go here. s3://bucket/folder also works.
 
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
-    kind: KIND                     # Choose jsonl (which also reads JSON arrays) or parquet.
-    path: PATH
+    kind: jsonl                    # Choose jsonl (which also reads JSON arrays) or parquet.
+    path: my/conversations
 
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 

@@ -2,41 +2,37 @@
 #   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
 
 media: pair
-dataset: DATASET
-workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
+dataset: pairs
+workspace: workspace/pairs         # All tables go here. s3://bucket/folder also works.
 
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
-    kind: KIND                     # Choose folder, webdataset, parquet, jsonl, csv or list.
-    path: PATH
+    kind: jsonl                    # Choose folder, webdataset, parquet, jsonl, csv or list.
+    path: my/edits
+    columns: {images: [input, output], instruction: instruction}
 
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 
-#% if has_encoder
 encoder:                           # The model is a Hugging Face Hub id or a folder.
   model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
 
-#% endif
 scores:
   - name: heuristics               # This group needs no models.
     operators: [perceptual_hash, clarity, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
-  #% if has_encoder
   - name: models                   # Compares the change and the output with the instruction.
     gate: rules
     operators: [edit_similarity, similarity]
     pool: {unit_rows: 128, batch_rows: 16}
-  #% endif
-  #% if server
   - name: judge                    # The server's model rates each edit from 1 to 5.
     gate: rules
     operators:
       - use: judge
         prompt: judge_edit.txt
         images: [input_image, image]
-        {{ server | join("\n        ") }}
+        base_url: http://localhost:8000/v1
+        model: Qwen/Qwen3-VL-8B-Instruct
     pool: {unit_rows: 128}
-  #% endif
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   operators:
   #     - use: image_classifier    # Reports the highest score among the inputs and the output.
@@ -54,27 +50,20 @@ decide:
     - {name: unchanged, keep: "changed_fraction >= 0.002 OR colour_cast >= 10"}
     # Documents undo the shifts and stretches of editing models. An edit of the whole image needs no
     # alignment: it has such a category, or it changes all colours and keeps the outlines.
-    #% if has_encoder
-    # An edit that clearly follows its instruction stays too, and `is_aligned` marks it as false.
-    #% endif
+    # With SigLIP 2, an edit that clearly follows its instruction stays too, although not aligned.
     # Remove this rule for `task: subject`.
     - name: not_aligned
       keep: >-
         is_aligned OR coalesce(edit_category, '') IN ('View', 'Style', 'Global')
         OR (colour_cast >= 25 OR changed_fraction >= 0.8) AND edge_similarity >= 0.15
-        #% if has_encoder
         OR edit_direction > 0.04
-        #% endif
-    #% if has_encoder
     - name: wrong_edit             # For a pose or a position, the text only has to fit the image.
       keep: >-
         edit_direction > 0.04 OR NOT names_content AND caption_similarity > 0.06
         OR coalesce(edit_type, '') IN ('tone', 'view') OR coalesce(caption, '') = ''
-    #% endif
-    #% if server
-    # The judge only sees the first input. For `task: subject`, use its prompt judge_subject.txt.
-    - {name: bad_edit, keep: "least(edit_followed, edit_preserved) >= 4 OR num_inputs > 1"}
-    #% endif
+    - name: bad_edit
+      # The judge only sees the first input. For `task: subject`, use its prompt judge_subject.txt.
+      keep: least(edit_followed, edit_preserved) >= 4 OR num_inputs > 1
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
   # balance: {by: edit_category, target: {Local: 0.5, Global: 0.2, Style: 0.1}, max_repeats: 2}
 

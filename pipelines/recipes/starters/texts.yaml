@@ -2,13 +2,13 @@
 #   nextscale curate RECIPE     then: nextscale stats RECIPE, and adjust the rules
 
 media: text
-dataset: DATASET
-workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
+dataset: texts
+workspace: workspace/texts         # All tables go here. s3://bucket/folder also works.
 
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
-    kind: KIND                     # Choose folder, webdataset, parquet, jsonl, csv or list.
-    path: PATH                     # Rows need `text`, or `messages`, or `prompt` and `response`.
+    kind: jsonl                    # Choose folder, webdataset, parquet, jsonl, csv or list.
+    path: my/texts                 # Rows need `text`, or `messages`, or `prompt` and `response`.
 
 duplicates: {near_text: {threshold: 0.8}}                      # Finds similar and identical texts.
 

@@ -2,13 +2,13 @@
 #   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
 
 media: web
-dataset: DATASET
-workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
+dataset: web
+workspace: workspace/web           # All tables go here. s3://bucket/folder also works.
 
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
-    kind: KIND                     # Choose jsonl or parquet.
-    path: PATH                     # Rows need `texts` and `images`, two lists of equal length.
+    kind: jsonl                    # Choose jsonl or parquet.
+    path: my/pages                 # Rows need `texts` and `images`, two lists of equal length.
 
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 

@@ -1,7 +1,7 @@
 """``nextscale init KIND PATH``: write a commented recipe for a folder of your data.
 
-Each modality has a template, its *starter*, in ``recipes/starters``. This module examines the data
-and the installation, and chooses the `StarterOptions` with which the starter is rendered.
+This module examines the data and the installation, and chooses the `StarterOptions` to which the
+recipe of the modality is adapted (see `starter`).
 """
 
 import os
@@ -12,8 +12,6 @@ from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import NamedTuple
-
-import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
@@ -33,10 +31,12 @@ from nextscale.pipelines.tools.workspace.layouts.proof import READ_SAMPLES, prov
 from nextscale.pipelines.tools.workspace.layouts.survey import Layout, Survey
 from nextscale.pipelines.tools.workspace.server import describe_server
 from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
+from nextscale.pipelines.tools.workspace.yaml_text import remove_entries, set_value, to_yaml
 
 # Starters with these sections are adapted to the captions that exist.
 CAPTIONS = "\ncaptions:"
 TRANSITIONS = "\ntransitions:"
+JUDGE = "use: judge"  # A starter with this operator can use a server too.
 # The score group and the rule against unsafe images, which are comments in the starters.
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
@@ -102,7 +102,7 @@ def create_recipe(
     if crawl and not _has_section(modality, CAPTIONS):
         raise ConfigError(f"--crawl is for `init images`, not `init {media}`: remove it")
 
-    if server and "server" not in modality.starter.read_text(encoding="utf-8"):
+    if server and not (_has_captions(modality) or _has_section(modality, JUDGE)):
         raise ConfigError("--server is for `init images`, `videos` and `pairs`: remove it")
     if server and captions is False:
         raise ConfigError("--server writes captions, but --no-captions is set: remove an option")
@@ -151,7 +151,7 @@ def create_recipe(
         notes += _warn_of_missing_extras(is_offline=offline)
 
     text = render_starter(modality, options)
-    text = _fill_placeholders(text, kind, path, output, default_name=media)
+    text = _set_source(text, kind, path, output, default_name=media)
     text = use_bundled_tokenizer(text) if offline else pin_models(text)
 
     if needs_downloads:
@@ -227,30 +227,24 @@ def _modality_by_plural(media: str, path: str) -> Modality:
     raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
 
 
-def _fill_placeholders(text: str, kind: str, path: str, output: Path, default_name: str) -> str:
-    """Replace the words KIND, PATH, RECIPE and DATASET in a recipe template."""
+def _set_source(text: str, kind: str, path: str, output: Path, default_name: str) -> str:
+    """Set the dataset, the workspace and the source of a starter, and its name in the comments."""
+    text = re.sub(r"(?m)^#.*", lambda comment: comment[0].replace("RECIPE", str(output)), text)
     # The dataset is named after its file, because equal names would replace each other's tables.
     dataset = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or default_name
-    path_yaml = yaml.safe_dump(_path_from(output, path), allow_unicode=True, width=1e9)
     values = {
-        "KIND": kind,
-        "PATH": path_yaml.partition("\n")[0],
-        "RECIPE": str(output),
-        "DATASET": dataset,
+        "dataset": dataset,
+        "workspace": f"workspace/{dataset}",
+        "sources.mine.kind": kind,
+        "sources.mine.path": _path_from(output, path),
     }
-    # The address and the model of a server may contain the same words.
-    pattern = "|".join(['(?:base_url|model): ".*"', *values])
-    return re.sub(pattern, lambda match: values.get(match[0], match[0]), text)
+    for place, value in values.items():
+        text = set_value(text, place, to_yaml(value))
+    return remove_entries(text, "sources.mine.columns")  # The layout names the real columns.
 
 
 def _add_source_settings(text: str, layout: Layout) -> str:
     """Insert the settings of a layout below the ``path`` of the source in a recipe's YAML text."""
-
-    def to_yaml(value: object) -> str:
-        in_list = yaml.safe_dump(
-            [value], default_flow_style=True, allow_unicode=True, sort_keys=False, width=1e9
-        )
-        return in_list.strip()[1:-1]
 
     lines = [
         f"{name}: {to_yaml(value)}" for name, value in layout.settings.items() if name != "kind"

@@ -1,13 +1,29 @@
-"""Render a *starter*: the commented recipe of a modality, which `nextscale init` completes.
+"""Adapt a *starter*, the commented recipe that `nextscale init` completes, to a user's situation.
 
-A starter in ``recipes/starters`` is a Jinja template. Its statements are lines that begin with
-``#%``, and its variables are the fields of `StarterOptions`.
+Each modality has a starter in ``recipes/starters``, and the paper's recipes are beside their DAGs.
+All are plain YAML that runs as it is. This module removes what an installation cannot run, and
+takes a few sections from ``recipes/starters/variants``.
 """
 
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
+from importlib.resources import files
 
+from nextscale.pipelines.recipes.built_in import PAPER_IMAGES, PAPER_VIDEOS
 from nextscale.pipelines.sources.source import Modality
+from nextscale.pipelines.tools.workspace.yaml_text import (
+    copy_entries,
+    has_entry,
+    remove_entries,
+    set_value,
+)
+
+_OPERATORS = "scores.models.operators"
+_ENCODER_OPERATORS = ("image_type", "overlays", "web_junk", "similarity", "image_embedding")
+_ENCODER_RULES = (
+    *("shaken", "tiled_watermark", "watermark", "collage"),
+    *("placeholder", "icon_sheet", "lone_logo", "screenshot", "advert"),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,13 +47,124 @@ class StarterOptions:
 
 
 def render_starter(modality: Modality, options: StarterOptions) -> str:
-    """Return a recipe's YAML text, which still has the placeholders KIND, PATH and DATASET."""
-    import jinja2  # The Python API imports this module, also without the extra `curate`.
+    """Return a recipe's YAML text, in which the dataset and its source still have to be set."""
+    text = modality.starter.read_text(encoding="utf-8")
+    if has_entry(text, "captions"):
+        text = _adapt_images(text, options)
+    elif has_entry(text, "transitions"):
+        text = _adapt_videos(text, options)
+    elif has_entry(text, "decide.rules.bad_edit"):
+        text = _adapt_edits(text, options)
 
-    environment = jinja2.Environment(
-        undefined=jinja2.StrictUndefined, keep_trailing_newline=True, trim_blocks=True
-    )
-    template = modality.starter.read_text(encoding="utf-8")
-    # Jinja's own line statements would also remove the empty lines that follow them.
-    template = re.sub(r"(?m)^ *#% (.*)", r"{% \1 %}", template)
-    return environment.from_string(template).render(asdict(options))
+    def name_server(match: re.Match[str]) -> str:
+        return "".join(f"{match[1]}{line}\n" for line in options.server)
+
+    return re.sub(r"(?m)^( +)base_url: .*\n +model: .*\n", name_server, text)
+
+
+def _adapt_images(text: str, options: StarterOptions) -> str:
+    """Adapt the starter for images, or replace it by the paper's recipe."""
+    if options.is_paper:
+        paper = copy_entries(PAPER_IMAGES.read_text(encoding="utf-8"), text, "sources")
+        text = remove_entries(paper, "scores.ocr")  # Only the training of a tokenizer reads it.
+    if options.is_crawl:
+        text = copy_entries(text, _variant("crawl"), "scores", "decide.rules")
+        text = text.replace("metadata ->> 'url'", options.url_sql)
+        if not options.url_sql:
+            text = remove_entries(text, "decide.rules.stock_agency")
+    if options.is_paper:  # The server replaces the given captions, so they are not judged.
+        text = remove_entries(text, f"{_OPERATORS}.similarity")
+    else:
+        text = _choose_captions(text, options)
+    text = _remove_unavailable(text, options)
+
+    text = re.sub(r"(?m) >= 256$", f" >= {options.level}", text)  # This is the rule `small`.
+    documents = str(options.level)
+    if options.allow_no_text:
+        documents += ", allow_no_text: true"
+    if options.blur_boxes:
+        documents += f", blur_boxes: {options.blur_boxes}"
+    return set_value(text, "documents.level", documents)
+
+
+def _choose_captions(text: str, options: StarterOptions) -> str:
+    """Choose what writes the missing captions of images, and where given captions are judged."""
+    can_judge = options.has_encoder and options.has_given_captions
+    # A crawl's alt texts are judged first, so that a model only rewrites the useless ones.
+    judges_alt_texts = can_judge and options.is_crawl
+    if not judges_alt_texts and (options.has_captioner or not can_judge):
+        text = remove_entries(text, f"{_OPERATORS}.similarity", "decide.rules.wrong_caption")
+
+    if options.has_captioner:
+        text = copy_entries(text, _variant("captioner"), "captions")
+        if options.server:
+            text = copy_entries(text, _variant("server"), "captions.operator")
+            text = remove_entries(text, "captions.pool")
+        if options.is_crawl:
+            text = copy_entries(text, _variant("crawl"), "captions.rules")
+        if not options.has_encoder:
+            text = remove_entries(text, "captions.similarity", "captions.rules.wrong_caption")
+    elif options.allow_no_text:
+        text = remove_entries(text, "captions.rules")
+
+    if judges_alt_texts:
+        text = remove_entries(text, "captions.operator.keep_given")
+        return copy_entries(text, _variant("crawl"), "captions.keep_given_if")
+    return text
+
+
+def _remove_unavailable(text: str, options: StarterOptions) -> str:
+    """Remove the operators for images whose extras or models are missing, and their rules."""
+    operators: list[str] = []
+    rules: list[str] = []
+    if not options.has_encoder:
+        operators += _ENCODER_OPERATORS
+        rules += _ENCODER_RULES
+        text = remove_entries(text, "encoder")
+        # Without `image_type`, the rules for photographs apply to all images.
+        text = re.sub(r"\s+OR image_type (!= 'photo'|= 'text'.*)", "", text)
+        text = re.sub(r".*semantic_duplicate.*\n", "", text)
+        if not options.has_models or options.level < 256:  # The bundled model needs this size.
+            rules.append("aesthetic")
+    if not options.has_models:
+        operators += ["aesthetics", "topics"]
+    if not options.has_ocr:
+        operators.append("signature")
+        rules.append("signature")
+    if not options.has_encoder or not options.has_semantic:
+        rules.append("crop")
+        text = re.sub(r"(?m)^duplicates: .*", "duplicates: {}", text)
+
+    text = remove_entries(text, *(f"decide.rules.{name}" for name in rules))
+    if not options.has_models and not options.has_ocr:
+        return remove_entries(text, "scores.models")
+    return remove_entries(text, *(f"{_OPERATORS}.{name}" for name in operators))
+
+
+def _adapt_videos(text: str, options: StarterOptions) -> str:
+    """Adapt the starter for videos, or replace it by the paper's recipe."""
+    if options.is_paper:
+        # The user's videos replace the table of Koala-36M, and are cut into shots first.
+        paper = copy_entries(PAPER_VIDEOS.read_text(encoding="utf-8"), text, "sources", "clips")
+        text = remove_entries(paper, "decide.rules.slow")
+        return set_value(text, "documents.level", str(options.level))
+    if options.server or options.has_captioner:
+        variant = _variant("server" if options.server else "captioner")
+        return copy_entries(text, variant, "transitions.operator")
+    return text
+
+
+def _adapt_edits(text: str, options: StarterOptions) -> str:
+    """Remove the scores of edits that need a missing server or encoder, and their rules."""
+    if not options.server:
+        text = remove_entries(text, "scores.judge", "decide.rules.bad_edit")
+    if not options.has_encoder:
+        text = remove_entries(text, "encoder", "scores.models", "decide.rules.wrong_edit")
+        text = re.sub(r"\s+OR edit_direction .*", "", text)
+    return text
+
+
+def _variant(name: str) -> str:
+    """Return the text of a file with alternatives for some sections of the starters."""
+    path = files("nextscale.pipelines.recipes") / "starters" / "variants" / f"{name}.yaml"
+    return path.read_text(encoding="utf-8")

@@ -9,7 +9,7 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.models.thresholds import SIGLIP2, THRESHOLDS
 from nextscale.pipelines.checks.columns import check_rules
-from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.built_in import PAPER_IMAGES, built_in_recipes, recipe_path
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.trainer.config import ModelConfig, TrainConfig
@@ -30,13 +30,11 @@ LEARNING_RATES = {
 }
 
 
-@pytest.mark.parametrize(
-    "path", sorted(recipe_path("demo").parent.glob("*.yaml")), ids=lambda path: path.stem
-)
-def test_built_in_recipes_are_valid(path):
+@pytest.mark.parametrize("name", built_in_recipes())
+def test_built_in_recipes_are_valid(name):
     # Other kinds of recipes, such as mixtures and trainings, have no key `dataset`.
-    if "dataset" in config.read(path):
-        check_rules(load_recipe(path.stem))
+    if "dataset" in config.read(recipe_path(name)):
+        check_rules(load_recipe(name))
 
 
 def test_a_path_has_precedence_over_a_built_in_name(tmp_path, monkeypatch):
@@ -50,7 +48,7 @@ def test_a_built_in_mixture_uses_the_copy_of_a_recipe_in_the_current_folder(tmp_
     monkeypatch.chdir(tmp_path)
     folder = recipe_path("mixture_sft").parent
     # Without a local copy, the name refers to the built-in recipe.
-    assert recipe_path("photos.yaml", folder) == folder / "photos.yaml"
+    assert recipe_path("photos.yaml", folder) == PAPER_IMAGES
     (tmp_path / "photos.yaml").write_text("")
     assert str(recipe_path("photos.yaml", folder)) == "photos.yaml"
 

@@ -41,11 +41,7 @@ def write_table(media, urls):
 def test_the_commented_safety_rule_of_each_starter_is_valid_when_enabled(modality):
     if modality.plural == "texts":
         return
-    # Fill in the starter's placeholder `KIND`, as `init` does. Pairs also need a format.
     text = render_starter(modality, StarterOptions())
-    if modality.plural == "pairs":
-        text = text.replace("kind: KIND", "kind: KIND\n    format: magicbrush")
-    text = text.replace("KIND", modality.kinds[0])
     Path("off.yaml").write_text(text)
 
     # Uncomment the classifier, its rule and the blocklist.

@@ -18,7 +18,7 @@ from packaging.utils import canonicalize_name
 
 from nextscale.infra.user_errors import EXTRA_OF, INCLUDED
 from nextscale.lab import commands as lab_commands
-from nextscale.pipelines.recipes.built_in import BUILT_IN
+from nextscale.pipelines.recipes.built_in import built_in_recipes
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.tools.commands import build
@@ -223,7 +223,7 @@ def declared_packages(node: Any) -> Iterator[str]:
 
 
 def test_the_extras_contain_what_operators_declare():
-    for path in BUILT_IN.glob("*.yaml"):
+    for path in built_in_recipes().values():
         if check_kind(path) == "dataset":
             extras = command_extras("run", {"recipe": path.stem})
             # Some extras include another one.

@@ -1,0 +1,28 @@
+# If a small local model writes the missing captions, `nextscale init` uses these sections instead.
+
+captions:
+  operator:                        # Takes seconds per image on a CPU. Larger models write better.
+    engine: transformers
+    model: HuggingFaceTB/SmolVLM-256M-Instruct
+    prompt: caption.txt
+    max_tokens: 80
+    keep_given: true               # Only missing captions are written. `false` replaces all.
+  similarity: {}                   # Scores how well each caption matches its image.
+  rules:
+    - {name: bad_caption, keep: "len(checks) = 0"}     # Rejects loops, refusals and markup.
+    - name: wrong_caption          # General captions and trigger words such as "ohwx" pass.
+      keep: >-
+        (engine = 'given' AND (length(text) < 20 OR text_generality > 0.72))
+        OR text_similarity > $caption_threshold
+  pool: {unit_rows: 16}
+
+transitions:
+  operator:
+    # With `transformers` or `openai`, a model writes the missing captions. `none` keeps such clips
+    # without text, and `given` leaves them out.
+    engine: transformers           # Takes seconds per clip on a CPU. Larger models write better.
+    model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct  # Its 2 GB are downloaded once.
+    caption_encoder:               # Drops the captions that do not fit the frames.
+      model: google/siglip2-base-patch16-224
+    caption_prompt: caption_clip.txt
+    between_frames: false          # `true` adds texts between the frames. Small models invent them.

@@ -1,0 +1,74 @@
+"""The stored recipes are plain YAML, and each adaptation of them is a valid recipe."""
+
+import itertools
+
+import pytest
+import yaml
+
+from nextscale.infra import config
+from nextscale.pipelines.checks.columns import check_rules
+from nextscale.pipelines.recipes.built_in import PAPER_IMAGES, PAPER_VIDEOS
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe
+from nextscale.pipelines.sources.source import all_modalities, find_modality
+from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
+
+SERVER = ('base_url: "http://host/v1"', 'model: "seer"')
+INSTALLATIONS = {
+    "full": {},
+    "offline": {"has_encoder": False},
+    "only_ocr": {"has_encoder": False, "has_models": False},
+    "no_ocr": {"has_ocr": False, "has_semantic": False},
+    "none": dict.fromkeys(("has_encoder", "has_models", "has_ocr", "has_semantic"), False),
+}
+CAPTIONS = (
+    {},
+    {"has_given_captions": False, "allow_no_text": True, "blur_boxes": "faces"},
+    {"has_captioner": True},
+    {"has_captioner": True, "server": SERVER, "has_given_captions": False},
+)
+
+
+def render(media, **options):
+    return yaml.safe_load(render_starter(find_modality(media), StarterOptions(**options)))
+
+
+@pytest.mark.parametrize("modality", all_modalities(), ids=lambda modality: modality.plural)
+def test_a_starter_is_a_valid_recipe_as_it_is_stored(modality):
+    check_rules(load_recipe(modality.starter))
+
+
+@pytest.mark.parametrize("installation", INSTALLATIONS)
+def test_each_adaptation_of_the_image_starter_only_names_scores_that_it_computes(installation):
+    for captions, is_crawl in itertools.product(CAPTIONS, (False, True)):
+        options = INSTALLATIONS[installation] | captions
+        recipe = build_recipe(render("image", **options, is_crawl=is_crawl, level=128))
+        check_rules(recipe)
+        assert recipe.decide.rules[0].keep.endswith(">= 128")
+        assert (recipe.encoder is not None) == options.get("has_encoder", True)
+        assert recipe.captions.operator.asks_model == captions.get("has_captioner", False)
+
+
+@pytest.mark.parametrize(
+    ("media", "path", "not_copied"),
+    [("image", PAPER_IMAGES, ["ocr"]), ("video", PAPER_VIDEOS, ["slow"])],
+)
+def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media, path, not_copied):
+    section = "captions" if media == "image" else "transitions"
+    changes = {
+        f"{section}.operator.base_url": "http://host/v1",
+        f"{section}.operator.model": "seer",
+    }
+    stored = config.read(path, changes | {"documents.level": 256})
+    for entries in (stored["scores"], stored["decide"]["rules"]):
+        entries[:] = [entry for entry in entries if entry["name"] not in not_copied]
+
+    written = render(media, is_paper=True, has_captioner=True, server=SERVER)
+    for name in stored.keys() - {"sources", "clips", "train"}:
+        assert written[name] == stored[name], name
+
+
+@pytest.mark.parametrize(("media", "path"), [("image", PAPER_IMAGES), ("video", PAPER_VIDEOS)])
+def test_the_papers_recipes_have_the_rules_of_the_starters_for_the_media(media, path):
+    paper_rules = config.read(path)["decide"]["rules"]
+    for rule in render(media)["decide"]["rules"]:
+        assert rule in paper_rules or rule["name"] == "wrong_caption"  # Captions are replaced.
