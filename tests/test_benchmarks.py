@@ -67,6 +67,9 @@ CASES = {
     "busy_workers": Case(
         "busy_workers 0.001", r"the whole phase: 64 rows in # s, # busy cores", is_nightly=False
     ),
+    "dataset_stages": Case(
+        "dataset_stages 20 30 1", r"with_stages +30 images, +# documents: # CPU ms(?s:.*)ratio #"
+    ),
     "decisions": Case("decisions 1", r"decide +100,000 rows .* # kept, # repeats\nratio #"),
     "diffusion_decoder": Case(
         "diffusion_decoder work <decoder_assets> steps=1 batch_size=1 parts_per_image=1"
