@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import sys
+import textwrap
 import zipfile
 from contextlib import suppress
 from pathlib import Path
@@ -209,3 +210,10 @@ def test_links_lead_to_files(page: Path) -> None:
     # The pattern captures the target of a Markdown link `[text](target)`, without its `#anchor`.
     for link in re.findall(r"\[[^\]]+\]\(([^)#]+)", text):
         assert "://" in link or (ROOT / page.parent / link).exists(), link
+
+
+@pytest.mark.parametrize("name", ["images", "videos"])
+def test_the_architecture_shows_the_dags_that_run(name: str) -> None:
+    code = (ROOT / f"pipelines/{name}.py").read_text(encoding="utf-8")
+    body = textwrap.dedent(code.rpartition('"""\n')[2])
+    assert body in blocks("ARCHITECTURE.md", "python")
