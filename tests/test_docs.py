@@ -154,6 +154,8 @@ def test_the_generated_references_are_current() -> None:
 def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if "megatron.energon" in block:
         return  # tests/packing/test_webdataset_recipe.py runs this example on real packs.
+    if "nextscale.write_packs" in block:
+        return  # tests/pipelines/ray_data/test_examples.py runs this example.
     if "INSTALL httpfs" in block:
         pytest.skip("DuckDB downloads this extension from its own server")
     monkeypatch.chdir(folder)

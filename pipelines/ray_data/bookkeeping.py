@@ -1,4 +1,4 @@
-"""Operators that do for a Ray dataset what a recipe's index, inputs and rules do."""
+"""Operators that do for a Ray dataset what a recipe's inputs and rules do."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -6,33 +6,8 @@ from typing import ClassVar
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import doc_id, sample_id, uniform
+from nextscale.infra.schema import doc_id, uniform
 from nextscale.operators.columns import append_results, append_rows, compute_rows
-
-
-@dataclass(frozen=True)
-class SampleIds:
-    """Write the ids that a recipe gives the samples of ``source``, whose keys are in ``key``."""
-
-    writes: ClassVar[pa.Schema] = pa.schema([("sample_id", pa.string()), ("source", pa.string())])
-
-    key: str
-    source: str
-
-    @property
-    def reads(self) -> tuple[str, ...]:
-        return (self.key, "error")
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        errors = batch["error"].to_pylist()
-        rows = compute_rows(errors, "index", batch[self.key].to_pylist(), self._identify)
-        batch = batch.drop_columns({self.key}.intersection(self.writes.names))
-        return append_rows(batch, self.writes, rows, errors)
-
-    def _identify(self, key: object) -> dict[str, str]:
-        if key is None:
-            raise DecodeError("no_key", f"`{self.key}` is null")
-        return {"sample_id": sample_id(self.source, str(key)), "source": self.source}
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import pyarrow as pa
+
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import as_written
+from nextscale.infra.schema import DOCUMENTS, sample_id
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
@@ -20,13 +23,20 @@ from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.chat_completions import check_endpoint
 from nextscale.operators.vlm.request import RequestParameters
+from nextscale.operators.vlm.transitions import TRANSITIONS
 from nextscale.pipelines.ray_data.bookkeeping import (
     CodesId,
     DocumentIds,
     FailBadCaptions,
-    SampleIds,
 )
-from nextscale.pipelines.ray_data.steps import Media, Step, map_step, results_of
+from nextscale.pipelines.ray_data.steps import (
+    Media,
+    Step,
+    known_schema,
+    map_step,
+    require_columns,
+    results_of,
+)
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 from nextscale.pipelines.recipes.videos import VideoRecipe
@@ -59,9 +69,22 @@ def add_ids(dataset: "Dataset", key: str = "path", source: str = DEFAULT_NAME) -
         key: A column whose values are unique, such as the paths of files.
         source: The name of the data's origin, which distinguishes equal keys.
     """
-    operators = (SampleIds(key, source),)
+    schema = known_schema(dataset)
+    if schema is not None:
+        require_columns("add_ids", schema, [key])
+
+    def index_sources(batch: pa.Table) -> pa.Table:
+        require_columns("add_ids", batch.schema, [key])
+        # A row without a key gets no id, and fails when its document is built.
+        keys = batch[key].to_pylist()
+        ids = [None if value is None else sample_id(source, str(value)) for value in keys]
+        columns = dict(zip(batch.column_names, batch.columns, strict=True))
+        columns["sample_id"] = pa.array(ids, pa.string())
+        columns["source"] = pa.repeat(source, len(batch))
+        return pa.table(columns)
+
     # A batch size would make Ray merge small blocks, which leaves fewer tasks for later stages.
-    return map_step(dataset, Step("add_ids", operators, results_of(operators)), None, {})
+    return dataset.map_batches(index_sources, batch_format="pyarrow", batch_size=None)
 
 
 def score_images(
@@ -87,8 +110,8 @@ def score_images(
         batch_rows: The number of rows that an operator receives at once.
         encoder: The operators' image encoder, such as "google/siglip2-base-patch16-224". Without
             it, they use small bundled models.
-        crop_bars: Whether to remove the bars of letterboxed images. `build_image_documents` then
-            removes them too.
+        crop_bars: Whether to remove the bars of letterboxed images. Later stages that decode the
+            images then need this argument too.
         options: Keyword arguments for ``Dataset.map_batches``. With ``num_gpus``, the networks run
             in actors, and CPU tasks decode for them.
 
@@ -99,7 +122,7 @@ def score_images(
     sections = _score_sections(operators, encoder)
     recipe = _build_recipe(ImageRecipe, **sections, probe={"crop_bars": crop_bars})
     steps = recipe.media_operators(recipe.scores[0])
-    step = Step("score", steps, results_of(steps), Media(column, "image"))
+    step = Step("score", steps, results_of(steps), Media(column, "bytes", crop_bars))
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -122,7 +145,7 @@ def score_clips(
     sections = _score_sections(operators, encoder)
     recipe = _build_recipe(VideoRecipe, **sections, clips={"probe": {"crop_bars": crop_bars}})
     steps = recipe.media_operators(recipe.scores[0])
-    step = Step("score", steps, results_of(steps), Media(column, "video"), _WHOLE_VIDEO)
+    step = Step("score", steps, results_of(steps), Media(column, "paths", crop_bars), _WHOLE_VIDEO)
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -140,7 +163,7 @@ def score_texts(
     """
     group = ScoreGroup(name="scores", operators=operators)  # type: ignore[arg-type]
     steps = (TextProbe(), *group.operators)
-    step = Step("score", steps, results_of(steps), Media(column, "text"))
+    step = Step("score", steps, results_of(steps), Media(column, "strings"))
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -169,7 +192,7 @@ def select_frames(
         tokenizer=codes.tokenizer,
     )
     probe, selection = frame_operators(recipe)
-    media = Media(column, "video")
+    media = Media(column, "paths", crop_bars)
     step = Step("select_frames", (probe, selection), results_of([selection]), media, _WHOLE_VIDEO)
     return map_step(dataset, step, batch_rows, options)
 
@@ -195,7 +218,7 @@ def recaption_images(
     caption = _build_recipe(ImageRecipe, captions={"operator": settings or {}}).captions.operator
     _check_model(caption)
     probe = (Probe(crop_bars=crop_bars),) if caption.asks_model else ()
-    media = Media(column, "image") if probe else None
+    media = Media(column, "bytes", crop_bars) if probe else None
     step = Step("recaption", (*probe, caption, FailBadCaptions()), results_of([caption]), media)
     return map_step(dataset, step, batch_rows, options)
 
@@ -228,6 +251,7 @@ def build_image_documents(
     batch_rows: int = 64,
     *,
     name: str = DEFAULT_NAME,
+    crop_bars: bool = False,
     **options: Any,
 ) -> "Dataset":
     """Replace each image by the ``segments`` of a document: its ``text``, and the cropped image.
@@ -241,17 +265,20 @@ def build_image_documents(
     section = recipe.documents
     if section.inversion and section.allow_no_text:
         raise ConfigError("build_documents: only recipes combine `inversion` with `allow_no_text`")
+    sizes = recipe.image_sizes
+    document = replace(section.operator, crop_bars=crop_bars, level=section.level, sizes=sizes)
     operators = (
         DocumentIds(name, section.task, section.inversion, section.inversion_seed),
-        replace(section.operator, crop_bars=True, level=section.level, sizes=recipe.image_sizes),
+        document,
     )
     step = Step(
         "build_documents",
         operators,
         outputs=("source", *results_of(operators)),
-        media=Media(column, "image"),
-        defaults={"source": name, "crop": None},
+        media=Media(column, "bytes", crop_bars),
+        defaults={"source": name} | ({"text": None} if section.allow_no_text else {}),
         consumed=(column,),
+        types=pa.schema((text, pa.string()) for text in document.text_columns),
     )
     return map_step(dataset, step, batch_rows, options)
 
@@ -270,6 +297,7 @@ def build_clip_documents(
         outputs=("source", *results_of(operators)),
         defaults={"source": name},
         consumed=("candidates",),
+        types=pa.schema([TRANSITIONS]),
     )
     return map_step(dataset, step, batch_rows, options)
 
@@ -293,7 +321,7 @@ def extract_codes(
     """
     operators = (codes, CodesId(identify_codes(codes)))
     batch_rows = batch_rows or (codes.gpu_images if options.get("num_gpus") else 16)
-    step = Step("extract_codes", operators, results_of(operators))
+    step = Step("extract_codes", operators, results_of(operators), types=DOCUMENTS)
     return map_step(dataset, step, batch_rows, options)
 
 

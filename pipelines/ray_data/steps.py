@@ -48,7 +48,8 @@ class Media(NamedTuple):
     """The user's column that the first operator decodes."""
 
     column: str
-    kind: Literal["image", "text", "video"]
+    holds: Literal["bytes", "strings", "paths"]  # Images, texts or videos.
+    crop_bars: bool = False  # Whether the step removes the bars that the column `crop` describes.
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,8 @@ class Step:
     # The values of the columns that operators read, but that the dataset may lack.
     defaults: Mapping[str, Any] = field(default_factory=dict, compare=False)
     consumed: tuple[str, ...] = ()  # The large columns that the outputs replace.
+    # The types of further columns that operators read.
+    types: pa.Schema = field(default=pa.schema([]), compare=False)
     folder: str = field(default_factory=os.getcwd)  # Relative paths of videos start here.
     token: uuid.UUID = field(default_factory=uuid.uuid4)  # It identifies the step in all processes.
 
@@ -85,7 +88,7 @@ class Step:
         if self.media is not None:
             _check_media(self.name, schema, self.media)
         needed = [name for name in self.inputs if name in schema.names or name not in self.defaults]
-        check_columns(self.name, schema, needed)
+        check_columns(self.name, schema, needed, self.types)
 
     def run(self, batch: pa.Table) -> pa.Table:
         """Return the batch with the outputs of all operators."""
@@ -116,10 +119,16 @@ class Step:
         rows = pa.table(own | columns)
         if self.media is None:
             return rows
+        has_crops = "crop" in batch.column_names and batch["crop"].null_count < len(batch)
+        if has_crops and not self.media.crop_bars and self.media.holds != "strings":
+            raise ConfigError(
+                f"{self.name}: the column `crop` has values, but crop_bars is False: pass "
+                "crop_bars=True as to the earlier stage, or rename the column"
+            )
         values = batch[self.media.column]
-        if self.media.kind == "video":
+        if self.media.holds == "paths":
             return _locate_videos(values, rows, self.folder)
-        return rows.append_column("bytes", _to_files(values, self.media.kind))
+        return rows.append_column("bytes", _to_files(values, self.media.holds))
 
     def _to_result(self, rows: pa.Table) -> pa.Table:
         """Return the user's columns with their own names, followed by the outputs."""
@@ -135,14 +144,16 @@ def results_of(operators: Iterable[Operator]) -> tuple[str, ...]:
 
 
 def map_step(
-    dataset: "Dataset", step: Step, batch_rows: int | None, options: Mapping[str, Any]
+    dataset: "Dataset", step: Step, batch_rows: int, options: Mapping[str, Any]
 ) -> "Dataset":
     """Check a step, and add it to a dataset. With ``num_gpus``, the options apply to the actors.
 
     Raises:
         ConfigError: Weights are missing, or Ray knows the columns and they do not suit the step.
     """
-    decoded = "file" if step.media and step.media.kind == "video" else "bytes"
+    if "batch_size" in options:
+        raise ConfigError(f"{step.name}: `batch_size` is set: use `batch_rows` instead")
+    decoded = "file" if step.media and step.media.holds == "paths" else "bytes"
     check_reads(step.name, (*step.inputs, decoded, "error"), step.operators)
     schema = known_schema(dataset)
     if schema is not None:
@@ -220,8 +231,8 @@ def known_schema(dataset: "Dataset") -> pa.Schema | None:
     return schema.base_schema if has_arrow_schema else None
 
 
-def check_columns(stage: str, schema: pa.Schema, names: Sequence[str]) -> None:
-    """Raise ConfigError if a column is missing, or if it or ``error`` has a wrong type."""
+def require_columns(stage: str, schema: pa.Schema, names: Sequence[str]) -> None:
+    """Raise ConfigError if a column is missing."""
     for name in names:
         if name not in schema.names:
             fix = _HOW_TO_ADD.get(name, "add it, or rename another column")
@@ -229,14 +240,28 @@ def check_columns(stage: str, schema: pa.Schema, names: Sequence[str]) -> None:
                 f"{stage}: the dataset has no column `{name}`, only {', '.join(schema.names)}: "
                 f"{fix}"
             )
-    for name in (*names, "error"):
-        if name in schema.names and name in _TYPES:
-            type_ = schema.field(name).type
-            if not pa.types.is_null(type_) and _family(type_) != _family(_TYPES[name]):
-                raise ConfigError(
-                    f"{stage}: the column `{name}` is {type_}, expected {_family(_TYPES[name])}: "
-                    "convert or rename it"
-                )
+
+
+def check_columns(
+    stage: str, schema: pa.Schema, names: Sequence[str], types: Iterable[pa.Field] = ()
+) -> None:
+    """Raise ConfigError if a column is missing, or if it or ``error`` has a wrong type.
+
+    ``types`` adds to the types of the columns of samples and frames.
+    """
+    require_columns(stage, schema, names)
+    expected_types = _TYPES | {column.name: column.type for column in types}
+    for name in expected_types.keys() & {*names, "error"} & set(schema.names):
+        found = _family(schema.field(name).type)
+        expected = _family(expected_types[name])
+        # Ray infers the type null for a block in which all values are missing.
+        if found not in (expected, "null", "lists of null"):
+            fix = "convert or rename it"
+            if pa.types.is_list(expected_types[name]):
+                fix = 'call each stage once, and give map_batches batch_format="pyarrow"'
+            raise ConfigError(
+                f"{stage}: the column `{name}` has {found}, expected {expected}: {fix}"
+            )
 
 
 def errors_of(batch: pa.Table) -> pa.ChunkedArray | pa.Array:
@@ -257,7 +282,7 @@ def _family(type_: pa.DataType) -> str:
     if pa.types.is_integer(type_) or pa.types.is_floating(type_):
         return "numbers"
     if pa.types.is_list(type_) or pa.types.is_large_list(type_):
-        return "lists"
+        return f"lists of {_family(type_.value_type)}"
     if pa.types.is_struct(type_):
         return f"structs of {', '.join(sorted(child.name for child in type_))}"
     return str(type_)
@@ -272,20 +297,20 @@ def _check_media(stage: str, schema: pa.Schema, media: Media) -> None:
         )
     type_ = schema.field(media.column).type
     expected, fix = {
-        "image": ("bytes", "files, as from ray.data.read_binary_files"),
-        "text": ("strings", "strings"),
-        "video": ("strings", "the paths or URLs of the files"),
-    }[media.kind]
+        "bytes": ("bytes", "files, as from ray.data.read_binary_files"),
+        "strings": ("strings", "strings"),
+        "paths": ("strings", "the paths or URLs of the files"),
+    }[media.holds]
     # Hugging Face datasets store images as structs.
-    is_struct = media.kind == "image" and pa.types.is_struct(type_) and "bytes" in type_.names
+    is_struct = media.holds == "bytes" and pa.types.is_struct(type_) and "bytes" in type_.names
     value_type = type_.field("bytes").type if is_struct else type_
     if not pa.types.is_null(value_type) and _family(value_type) != expected:
         raise ConfigError(f"{stage}: the column `{media.column}` is {type_}: pass {fix}")
 
 
-def _to_files(values: pa.ChunkedArray, kind: str) -> pa.ChunkedArray | pa.Array:
+def _to_files(values: pa.ChunkedArray, holds: str) -> pa.ChunkedArray | pa.Array:
     """Convert a user's column to the ``bytes`` that operators read: image files or JSON."""
-    if kind == "text":
+    if holds == "strings":
         texts = [json.dumps({"text": text}).encode() for text in values.to_pylist()]
         return pa.array(texts, pa.large_binary())
     if pa.types.is_struct(values.type):
@@ -302,7 +327,9 @@ def _locate_videos(paths: pa.ChunkedArray, rows: pa.Table, folder: str) -> pa.Ta
         root, uri = os.path.split(path if "://" in path else os.path.join(folder, path))
         try:
             _ = Storage(root).fs  # This raises for an unknown scheme.
-        except ConfigError as error:
+            if "://" not in path:
+                os.stat(os.path.join(root, uri))
+        except (ConfigError, OSError, ValueError) as error:
             raise DecodeError("bad_path", str(error)) from None
         return {"root": root, "uri": uri, **span}
 

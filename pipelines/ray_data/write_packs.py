@@ -91,7 +91,7 @@ def write_packs(
     check_name("dataset", name)
     schema = known_schema(dataset)
     if schema is not None:
-        check_columns("write_packs", schema, _COLUMNS)
+        check_columns("write_packs", schema, _COLUMNS, TOKENS)
 
     storage = Storage(os.fspath(workspace))
     packs_name = f"{name}-{codes.level}"
@@ -174,7 +174,7 @@ def _write_tokens(
 
 def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> pa.Table:
     """Write the valid rows of a block as a part, and return one row with a summary in JSON."""
-    check_columns("write_packs", batch.schema, _COLUMNS)
+    check_columns("write_packs", batch.schema, _COLUMNS, TOKENS)
     if not storage.exists():  # The driver has created it.
         raise ConfigError(
             f"write_packs: a worker does not see {storage.root}: use a URL such as s3://bucket/"

@@ -10,7 +10,7 @@ from typing import ClassVar
 import pyarrow as pa
 import pytest
 import ray
-from PIL import Image
+from PIL import Image, ImageOps
 
 import nextscale
 from nextscale.infra.errors import ConfigError
@@ -124,10 +124,32 @@ def test_spans_and_unusable_paths_of_clips_only_affect_their_own_rows(
     write_clips(photos, tmp_path / "clips")
     monkeypatch.chdir(tmp_path)
     paths = ["clips/event.mp4", "clips/none.mp4", "clips", "", None, "wrong://host/a.mp4"]
-    rows = LocalDataset(pa.table({"path": paths, "start_s": [1] * 6, "end_s": [2.5] * 6}))
+    paths += ["x" * 300, "a\0.mp4"]
+    rows = LocalDataset(pa.table({"path": paths, "start_s": [1] * 8, "end_s": [2.5] * 8}))
     span, *others = nextscale.score_clips(rows, ["clarity"]).rows.to_pylist()
     assert (span["duration_s"], span["error"]) == (1.5, None)
     assert all(row["error"] for row in others)
+
+
+def test_later_stages_remove_the_same_bars_as_the_scores(photos):
+    padded = ImageOps.pad(Image.open(photos / "coffee.png").convert("RGB"), (600, 600))
+    padded.save(file := io.BytesIO(), "PNG")
+    rows = LocalDataset(pa.table({"bytes": [file.getvalue()], "text": ["A cup."], "image": [7]}))
+    rows = nextscale.score_images(nextscale.add_ids(rows, "image"), ["clarity"], crop_bars=True)
+    [row] = nextscale.build_image_documents(rows, CODES, crop_bars=True).rows.to_pylist()
+    assert row["sample_id"] == sample_id("data", "7")
+    assert row["segments"][1]["width"] > 1.2 * row["segments"][1]["height"]
+
+    # These calls would restore the bars.
+    with pytest.raises(ConfigError, match="pass crop_bars=True as to the earlier stage"):
+        nextscale.score_images(rows, ["colour"])
+    with pytest.raises(ConfigError, match="pass crop_bars=True as to the earlier stage"):
+        nextscale.build_image_documents(rows, CODES)
+
+
+def test_tokens_are_not_taken_for_documents():
+    with pytest.raises(ConfigError, match=r"the column `segments` has .*: call each stage once"):
+        nextscale.extract_codes(LocalDataset(tokenize(["a"])), CODES)
 
 
 def test_a_caption_that_fails_a_check_fails_its_row(photos):
@@ -158,6 +180,7 @@ def test_operators_share_their_encoder(photos, model, monkeypatch):
 
 SERVER = {"engine": "openai", "base_url": "http://127.0.0.1:9/v1", "model": "m"}
 IMAGES = {"bytes": [b""], "sample_id": ["a"], "text": ["A cat."]}
+DOCUMENTS = {"doc_id": ["a"], "task": ["t2i"], "source": ["a"], "segments": [b"pickled"]}
 LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
 
 
@@ -181,17 +204,24 @@ LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
             IMAGES | {"error": ["none"]},
             "score_images",
             [["clarity"]],
-            "`error` is string, expected structs of message, stage, type",
+            "`error` has strings, expected structs of message, stage, type",
         ),
         ({"path": [b""]}, "score_clips", [["clarity"]], "`path` is binary: pass the paths or URLs"),
         (
             {"path": ["a"], "end_s": ["0:01"]},
             "select_frames",
             [CODES],
-            "`end_s` is string, expected numbers",
+            "`end_s` has strings, expected numbers",
         ),
         ({"path": ["a"]}, "select_frames", [CODES, {"every": 1}], "did you mean `every_s`"),
         ({"path": ["a"]}, "select_frames", [CODES, {"pool": {}}], "`frames.pool` is for recipes"),
+        (
+            IMAGES | {"n": [1]},
+            "build_image_documents",
+            [CODES, {"text": ["{n}"]}],
+            "`n` has numbers",
+        ),
+        (DOCUMENTS, "extract_codes", [CODES], '`segments` has bytes, .* batch_format="pyarrow"'),
         (IMAGES, "add_ids", [], "no column `path`"),
         (IMAGES, "resample", [{"share": 0.5}], "no column `topic`"),
         (IMAGES, "resample", [{"target": {"a": 1}, "max_repeats": 2}], "only recipes repeat rows"),
@@ -202,7 +232,7 @@ LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
             IMAGES | {"sample_id": [1]},
             "build_image_documents",
             [CODES],
-            "`sample_id` is int64, expected strings",
+            "`sample_id` has numbers, expected strings",
         ),
         (
             {"bytes": [b""], "text": [""]},
