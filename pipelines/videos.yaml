@@ -58,7 +58,7 @@ duplicates:                        # Among copies, the best clip that passes the
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
     - {name: too_long, keep: "duration_s <= 20"}
-    - {name: small, keep: "least(width, height) >= 256"}
+    - {name: small, keep: "least(width, height) >= 512"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
       keep: moving_fraction > 0.003 OR motion > 2
     - name: slow                   # This is the paper's threshold for the score of Koala-36M.

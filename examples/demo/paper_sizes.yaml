@@ -32,6 +32,7 @@ chats: *texts
 clips:
   hold_out: 0.15
   transitions.operator: {engine: transformers, model: HuggingFaceTB/SmolVLM-256M-Instruct, max_tokens: 32}
+  decide.rules.small.keep: least(width, height) >= 256
   # The best 30% of seven clips are two pans, whose frames show no change. So no clip is ranked out.
   decide.rules.clarity.top: 1.0
   decide.rules.aesthetic.top: 1.0

@@ -146,6 +146,7 @@ def _adapt_videos(text: str, options: StarterOptions) -> str:
     if options.is_paper:
         # The user's videos replace the table of Koala-36M, and are cut into shots first.
         paper = copy_entries(PAPER_VIDEOS.read_text(encoding="utf-8"), text, "sources", "clips")
+        paper = copy_entries(paper, text, "decide.rules.small")  # It suits the default level.
         text = remove_entries(paper, "decide.rules.slow")
         return set_value(text, "documents.level", str(options.level))
     if options.server or options.has_captioner:

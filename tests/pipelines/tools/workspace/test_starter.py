@@ -58,6 +58,8 @@ def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media,
         f"{section}.operator.base_url": "http://host/v1",
         f"{section}.operator.model": "seer",
     }
+    if media == "video":
+        changes["decide.rules.small.keep"] = "least(width, height) >= 256"
     stored = config.read(path, changes | {"documents.level": 256})
     for entries in (stored["scores"], stored["decide"]["rules"]):
         entries[:] = [entry for entry in entries if entry["name"] not in not_copied]
@@ -71,4 +73,10 @@ def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media,
 def test_the_papers_recipes_have_the_rules_of_the_starters_for_the_media(media, path):
     paper_rules = config.read(path)["decide"]["rules"]
     for rule in render(media)["decide"]["rules"]:
-        assert rule in paper_rules or rule["name"] == "wrong_caption"  # Captions are replaced.
+        # The paper replaces the captions, and `small` depends on the level.
+        assert rule in paper_rules or rule["name"] in ("wrong_caption", "small")
+
+
+def test_the_papers_recipe_for_images_has_the_scores_of_the_starter():
+    written = render("image", is_paper=True, has_captioner=True, server=SERVER)
+    assert written["scores"] == render("image", has_captioner=True)["scores"]
