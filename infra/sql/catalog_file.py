@@ -122,7 +122,7 @@ def _list_columns(storage: Storage, views: Sequence[View]) -> dict[str, list[str
     """Return the column names of each view. A comment on any other name would be an error."""
     with databases.borrow(storage, threads=1) as connection:
         for view in views:
-            # A damaged file only costs the comments of its views. `workspace verify` reports it.
+            # A damaged file only costs the comments of its views.
             with suppress(duckdb.Error):
                 connection.execute(view.statement)
         columns = connection.execute(

@@ -11,7 +11,7 @@ from nextscale.pipelines.run import curate, run
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases, update_tokens
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.status import status
-from nextscale.pipelines.tools.workspace.verify.verify import verify_packs
+from nextscale.pipelines.tools.workspace.verify import verify_packs
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from tests.pipelines.tools.workspace.forget.test_places import MODALITIES, add_image, write_recipe
 

@@ -25,7 +25,6 @@ BY_COMMAND = {  # Commands that are not listed need the extra `curate`.
     "search": "curate",
     "compare": "lab train",
     "workspace gc": "query",
-    "workspace verify": "query",
     "packs inspect": "tokenize",
     "packs calibrate": "query train",
     "model export": "train",

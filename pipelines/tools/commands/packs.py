@@ -2,8 +2,6 @@
 
 from typing import Annotated, Literal
 
-from nextscale.infra.errors import ConfigError
-from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.tools.commands.options import (
     TOKENIZER_HELP,
     NumCpus,
@@ -67,17 +65,10 @@ def verify(
 
     The exit status is 1 if there are any.
     """
-    from nextscale.pipelines.tools.workspace.verify.compare_tables import find_table
-    from nextscale.pipelines.tools.workspace.verify.verify import verify_packs
+    from nextscale.pipelines.tools.workspace.verify import locate_packs, verify_packs
 
-    name, location = find_packs(recipe, workspace)
-    packs = find_table(name, location)
-    if not Tables.PACKS.includes(packs.record.table):
-        raise ConfigError(
-            f"{recipe} does not contain packs: `nextscale workspace verify` compares it with a "
-            "second table"
-        )
-    return verify_packs(packs.record.table, packs.storage.root, ray, num_cpus)
+    name, location = locate_packs(*find_packs(recipe, workspace))
+    return verify_packs(name, location, ray, num_cpus)
 
 
 def simulate(

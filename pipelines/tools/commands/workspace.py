@@ -19,9 +19,8 @@ from nextscale.pipelines.tools.commands.options import (
     print_next,
     run_confirmed,
 )
-from nextscale.pipelines.tools.commands.recipe_argument import find_packs
 
-HELP = "Maintain tables: retry, debug, compact, gc, audit, verify."
+HELP = "Maintain tables: retry, debug, compact, gc, audit."
 
 
 def forget(
@@ -210,21 +209,4 @@ def audit(
     print_lines(audit_dataset(load(recipe, overrides), by, bad, kept, samples, explore))
 
 
-def verify(
-    first: Annotated[
-        str, argument("The first table to compare: its name in the workspace, or its path.")
-    ],
-    second: Annotated[str, argument("The second table to compare.")],
-    workspace: Workspace = None,
-) -> int:
-    """Check that two tables have equal rows.
-
-    The exit status is 1 if they differ.
-    """
-    from nextscale.pipelines.tools.workspace.verify.compare_tables import verify_equal
-
-    name, location = find_packs(first, workspace)
-    return verify_equal(name, second, location)
-
-
-COMMANDS = (retry, debug, compact, gc, audit, verify)
+COMMANDS = (retry, debug, compact, gc, audit)

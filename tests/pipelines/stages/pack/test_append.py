@@ -27,7 +27,7 @@ from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.train.train import train_packs
 from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.workspace.verify.verify import find_errors
+from nextscale.pipelines.tools.workspace.verify import find_errors
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.trainer.intact import identify_shards
 from tests.schedules import first_scales

@@ -29,7 +29,7 @@ from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.sections import pack_section
 from nextscale.pipelines.tools.reports.simulate.lengths import read_packs
-from nextscale.pipelines.tools.workspace.verify.verify import find_errors
+from nextscale.pipelines.tools.workspace.verify import find_errors
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from tests.pipelines.conftest import stored_mixture
 from tests.schedules import first_scales

@@ -76,7 +76,7 @@ def test_the_list_of_commands_does_not_change_by_accident():
     groups = {name: " ".join(getattr(group, "commands", ())) for name, group in commands.items()}
     assert list(groups) == NAMES
     assert {name: members for name, members in groups.items() if members} == {
-        "workspace": "retry debug compact gc audit verify",
+        "workspace": "retry debug compact gc audit",
         "packs": "inspect verify simulate calibrate",
         "model": "export sample evaluate serve-rewards",
         "edits": "find-subjects benchmark score",

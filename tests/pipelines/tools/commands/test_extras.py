@@ -107,7 +107,7 @@ def test_every_help_works_without_extras(tmp_path):
     process = run_with([], *commands, cwd=tmp_path)
     assert (process.returncode, process.stderr) == (0, "")
     # There are 21 top-level commands and 18 subcommands.
-    assert process.stdout.count("Usage: nextscale") == len(commands) == 39
+    assert process.stdout.count("Usage: nextscale") == len(commands) == 37
 
     # The tables of required extras only name commands that exist.
     assert BY_COMMAND.keys() | LAST_STEP.keys() <= set(command_names())
@@ -223,13 +223,13 @@ def declared_packages(node: Any) -> Iterator[str]:
 
 
 def test_the_extras_contain_what_operators_declare():
-    for path in built_in_recipes().values():
+    for name, path in built_in_recipes().items():
         if check_kind(path) == "dataset":
-            extras = command_extras("run", {"recipe": path.stem})
+            extras = command_extras("run", {"recipe": name})
             # Some extras include another one.
             extras |= {INCLUDED.get(extra, extra) for extra in extras}
             needed_extras = {EXTRA_OF[package] for package in declared_packages(load_recipe(path))}
-            assert needed_extras <= extras, path.stem
+            assert needed_extras <= extras, name
 
 
 def test_command_choices_and_defaults_match_the_library():

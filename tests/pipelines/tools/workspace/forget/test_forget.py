@@ -31,7 +31,7 @@ from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.workspace.forget import forget as command
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pending, select_samples
-from nextscale.pipelines.tools.workspace.verify.verify import find_errors, load_phase
+from nextscale.pipelines.tools.workspace.verify import find_errors, load_phase
 from tests.pipelines.conftest import stored_mixture
 from tests.pipelines.projects import index_clips
 

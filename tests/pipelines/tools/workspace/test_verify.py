@@ -26,8 +26,11 @@ from nextscale.packing.strategies import Packing
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.tools.commands.cli import main as run_cli
-from nextscale.pipelines.tools.workspace.verify import compare_tables
-from nextscale.pipelines.tools.workspace.verify.verify import find_errors, load_phase, verify_packs
+from nextscale.pipelines.tools.workspace.verify import (
+    find_errors,
+    load_phase,
+    verify_packs,
+)
 from tests.schedules import first_scales
 
 Rows = list[dict[str, Any]]
@@ -312,7 +315,7 @@ def test_packs_on_s3_are_verified(
 ) -> None:
     # Workers of a running session do not know the store of this test.
     monkeypatch.setattr(
-        "nextscale.pipelines.tools.workspace.verify.verify.parallel_map", itertools.starmap
+        "nextscale.pipelines.tools.workspace.verify.parallel_map", itertools.starmap
     )
     local = Storage(str(packed_once))
     remote = Storage(f"{s3}/workspace")
@@ -348,14 +351,3 @@ def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
     storage.remove("runs")
     with pytest.raises(ConfigError, match="has no record of the run that wrote packs/all"):
         verify_packs("all", storage.root)
-
-
-def test_plans_of_two_sets_of_packs_are_compared(
-    packed_once: Path, storage: Storage, capsys: pytest.CaptureFixture[str]
-) -> None:
-    # `storage` is a copy of `packed_once`. The exit status is 0 for equal plans, and 1 otherwise.
-    original_packs = str(packed_once / "packs/all")
-    assert compare_tables.verify_equal("all", original_packs, storage.root) == 0
-    edit_plan(storage, lambda rows: rows[0].update(cost=1.0))
-    assert compare_tables.verify_equal("all", original_packs, storage.root) == 1
-    assert "cost differs in 1 of" in capsys.readouterr().out

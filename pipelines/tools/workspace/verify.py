@@ -115,6 +115,12 @@ FIND_UNPACKED = """
 """
 
 
+def locate_packs(name: str, workspace: str) -> tuple[str, str]:
+    """Return the name of packs and their workspace. ``name`` may be the path of their table."""
+    root, separator, table = name.rstrip("/").rpartition(f"/{Tables.PACKS}/")
+    return (table, root or "/") if separator else (name, workspace)
+
+
 def verify_packs(
     name: str, workspace: str, ray_address: str | None = None, num_cpus: int | None = None
 ) -> int:
