@@ -4,7 +4,6 @@ import json
 import os
 import pkgutil
 import time
-from dataclasses import replace
 from typing import Annotated, Literal
 
 import typer
@@ -32,23 +31,6 @@ from nextscale.pipelines.tools.commands.options import (
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 Format = Literal["webdataset", "parquet", "imagefolder", "infinity", "folder"]
-CpuPrice = Annotated[
-    float | None,
-    option(
-        "Price of one CPU core for an hour, in any currency (default: from the recipe's `prices`)."
-    ),
-]
-GpuPrice = Annotated[
-    float | None,
-    option("Price of one GPU for an hour, in any currency (default: from the recipe's `prices`)."),
-]
-TokenPrice = Annotated[
-    float | None,
-    option(
-        "Price of a million tokens of a vision-language model, in any currency (default: from the "
-        "recipe's `prices`)."
-    ),
-]
 
 
 def _print_schema(is_set: bool) -> None:
@@ -178,9 +160,6 @@ def estimate(
         ),
     ] = None,
     seed: Annotated[int, option("Seed for choosing the random samples.")] = 0,
-    cpu_hour_price: CpuPrice = None,
-    gpu_hour_price: GpuPrice = None,
-    million_tokens_price: TokenPrice = None,
     ray: Ray = None,
     num_cpus: NumCpus = None,
 ) -> None:
@@ -188,14 +167,7 @@ def estimate(
     from nextscale.pipelines.tools.workspace.estimate.estimate import estimate_recipe
 
     dataset = load(recipe, overrides)
-    options = {
-        "cpu_hour": cpu_hour_price,
-        "gpu_hour": gpu_hour_price,
-        "million_tokens": million_tokens_price,
-    }
-    given_prices = {name: price for name, price in options.items() if price is not None}
-    prices = replace(dataset.prices, **given_prices)
-    print_lines(estimate_recipe(dataset, rows, seed, prices, ray, num_cpus))
+    print_lines(estimate_recipe(dataset, rows, seed, ray, num_cpus))
     print_next("curate", recipe, overrides=overrides)
 
 

@@ -1,6 +1,6 @@
 """``nextscale estimate RECIPE``: what a recipe will cost and keep, from a sample of its sources.
 
-    nextscale estimate web.yaml --rows 2000 --gpu-hour-price 2.5
+    nextscale estimate web.yaml --rows 2000 prices.gpu_hour=2.5
 
 The sample runs through every phase in a temporary workspace below the recipe's. Counts, sizes and
 times are then scaled to the whole sources, with a bootstrap range. `at_scale` adds the steps over
@@ -25,7 +25,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.accounting import Prices, padded_fraction
+from nextscale.infra.tables.accounting import padded_fraction
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
@@ -106,7 +106,6 @@ def estimate_recipe(
     recipe: Recipe,
     rows: int | None = None,
     seed: int = 0,
-    prices: Prices | None = None,
     ray_address: str | None = None,
     num_cpus: int | None = None,
 ) -> list[str]:
@@ -116,7 +115,6 @@ def estimate_recipe(
         recipe: The dataset's recipe.
         rows: The sample size. The default is 500, or 64 if a large tokenizer would run on CPUs.
         seed: The random seed that selects the sample.
-        prices: Prices to use instead of the recipe's.
         ray_address: The address of a Ray cluster to run on. By default, this machine is used.
         num_cpus: The number of CPUs to use on this machine.
 
@@ -148,7 +146,7 @@ def estimate_recipe(
             "cores. `curate` and `export` do not need it"
         )
 
-    prices = prices or recipe.prices
+    prices = recipe.prices
     token_price = prices.million_tokens / 1e6
     unit_prices = {
         "cpu_s": prices.cpu_hour / 3600,

@@ -104,7 +104,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     url, answers = endpoint
     answers += [f"Boat number {number} leaves the harbour at night." for number in range(90)]
     operator = f"captions.operator={{engine: openai, model: m, base_url: '{url}'}}"
-    assert main(["estimate", recipe, "--rows", "60", "--cpu-hour-price", "1000", operator]) == 0
+    assert main(["estimate", recipe, "--rows", "60", "prices.cpu_hour=1000", operator]) == 0
 
     # The output has one line per table, which starts with the table's name.
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
