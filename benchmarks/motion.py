@@ -1,6 +1,6 @@
 """Classify 256 cases of known motion by both motion rules, with each method of optical flow.
 
-    python -m benchmarks.motion [--methods raft_small dis farneback] [--seeds NUMBER]
+    python -m benchmarks.motion [--methods raft_small dis] [--seeds NUMBER]
 
 The cases are the half ``report`` of tests/motion_cases.py. Thresholds were chosen on the other
 half, with other seeds and photographs. The confusion matrices are computed from both pairs of
@@ -75,7 +75,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--methods", nargs="+", default=["raft_small", "dis", "farneback"])
+    parser.add_argument("--methods", nargs="+", default=["raft_small", "dis"])
     parser.add_argument("--seeds", type=int, help="Number of cases per kind. [default: all]")
     options = parser.parse_args()
 

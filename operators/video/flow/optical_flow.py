@@ -1,9 +1,8 @@
-"""Optical flow between two frames: RAFT, or OpenCV's DIS and Farneback as cheap alternatives.
+"""Optical flow between two frames: RAFT, or OpenCV's DIS as a cheap alternative.
 
 Z. Teed and J. Deng, "RAFT: Recurrent All-Pairs Field Transforms for Optical Flow"
 (arXiv:2003.12039), as torchvision has it; T. Kroeger et al., "Fast Optical Flow using Dense Inverse
-Search" (arXiv:1603.03590); G. Farnebäck, "Two-frame motion estimation based on polynomial
-expansion" (SCIA 2003).
+Search" (arXiv:1603.03590).
 """
 
 from collections.abc import Callable, Sequence
@@ -55,8 +54,8 @@ class Flow:
     # `identity` covers the content of the weights, so their path does not matter.
     not_in_output: ClassVar[tuple[str, ...]] = ("weights", "batch_pairs", "device")
 
-    # The optical flow method. RAFT is a neural network. OpenCV's `dis` and `farneback` are cheaper.
-    method: Literal["raft_small", "raft_large", "dis", "farneback"] = "raft_small"
+    # The optical flow method. RAFT is a neural network. OpenCV's `dis` is cheaper.
+    method: Literal["raft_small", "raft_large", "dis"] = "raft_small"
     # RAFT's weights: a path, `torchvision` to download them, or "" for the bundled weights of
     # raft_small.
     weights: FilePath = ""
@@ -146,7 +145,7 @@ class Flow:
     def _estimate(self, resized_pairs: Sequence[Pair | None]) -> list[FlowField | None]:
         """Return the uncorrected flow of each pair at its working size. None gives None."""
         if not self.is_raft:
-            compute = _dis() if self.method == "dis" else _farneback
+            compute = _dis()
             return [
                 None if pair is None else compute(_grey(pair[0]), _grey(pair[1]))
                 for pair in resized_pairs
@@ -205,21 +204,3 @@ def _dis() -> Callable[[Pixels, Pixels], FlowField]:
         return np.asarray(method.calc(first, second, initial_flow), np.float32)
 
     return compute
-
-
-def _farneback(first: Pixels, second: Pixels) -> FlowField:
-    """Compute the flow between two grey frames with Farnebäck's method."""
-    initial_flow = np.zeros((*first.shape, 2), np.float32)
-    field = cv2.calcOpticalFlowFarneback(
-        first,
-        second,
-        initial_flow,
-        pyr_scale=0.5,
-        levels=5,
-        winsize=15,
-        iterations=3,
-        poly_n=5,
-        poly_sigma=1.2,
-        flags=0,
-    )
-    return np.asarray(field, np.float32)

@@ -140,7 +140,7 @@ def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
     extras = {extra for extra, names in BY_WORD.items() if keywords & set(names.split())}
     extras |= _store_extras(keywords)
     # Unless one of these OpenCV methods is chosen, optical flow uses the neural network RAFT.
-    if "video" in keywords and not keywords & {"dis", "farneback"}:
+    if "video" in keywords and "dis" not in keywords:
         extras.add("models")
     if "sources" in tree and "scores" not in tree:  # The default score groups apply.
         extras |= DEFAULT_SCORES.get(str(tree.get("media", "image")), set())

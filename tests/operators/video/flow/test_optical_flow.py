@@ -55,13 +55,12 @@ def test_raft_finds_known_shifts(photo: Pixels) -> None:
         assert error(flow, dx, dy) < 0.25, (dx, dy)
 
 
-@pytest.mark.parametrize("method", ["dis", "farneback"])
-def test_dis_and_farneback_find_a_small_shift(photo: Pixels, method: str) -> None:
-    estimator = Flow(method=method)  # type: ignore[arg-type]
+def test_dis_finds_a_small_shift(photo: Pixels) -> None:
+    estimator = Flow(method="dis")
     for dx, dy in ((0, 0), (2, 1), (-2, 2)):
         (flow,) = estimator.flow([moved(photo, dx, dy, 256, 320)])
         assert flow is not None
-        # The median is used, because these methods find no motion in the plain sky.
+        # The median is used, because DIS finds no motion in the plain sky.
         assert np.median(np.hypot(flow[..., 0] - dx, flow[..., 1] - dy)) < 0.1
 
 
@@ -93,9 +92,8 @@ def test_a_pair_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
         assert alone is None or np.array_equal(alone, field)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("method", ["dis", "farneback"])
-def test_dis_and_farneback_keep_no_state_between_pairs(photo: Pixels, method: str) -> None:
-    estimator = Flow(method=method, short_side=128)  # type: ignore[arg-type]
+def test_dis_keeps_no_state_between_pairs(photo: Pixels) -> None:
+    estimator = Flow(method="dis", short_side=128)
     pairs = [moved(photo, dx, 3, 128, 160) for dx in range(4)]
 
     # Each pair appears twice, after different predecessors.
@@ -153,7 +151,7 @@ def test_frames_of_two_sizes_do_not_seem_to_move(photo: Pixels) -> None:
 def test_black_frames_hardly_move() -> None:
     """RAFT has no detail to track, so its flow is small but not zero."""
     black = np.zeros((128, 128, 3), np.uint8)
-    for method in ("raft_small", "dis", "farneback"):
+    for method in ("raft_small", "dis"):
         (flow,) = Flow(method=method, short_side=128).flow([(black, black)])
         assert flow is not None
         assert np.abs(flow).mean() < 0.5, method

@@ -45,7 +45,6 @@ def film(scene, step, noise=2.5):
     "method",
     [
         "dis",
-        pytest.param("farneback", marks=pytest.mark.nightly),
         pytest.param("raft_small", marks=pytest.mark.integration),
     ],
 )
@@ -57,8 +56,6 @@ def test_only_real_motion_counts(scene, method):
     # The fraction `share` of the frame moves by `STEP` pixels, and the rest is at rest.
     class_, share = SCENES[scene]
     assert mean_length(short) == pytest.approx(STEP * share, rel=0.4, abs=0.05)
-    if (scene, method) == ("moving square", "farneback"):
-        return  # Farneback cannot follow an outline over 16 x 3 pixels, and reports a cut.
     verdict = MotionRule().classify(Pair(now, after, short, 0.125), Pair(before, now, across, 2))
     assert verdict.class_ == class_, verdict.evidence
     if class_ == "static":  # Frames are selected by this distance.
