@@ -1,10 +1,8 @@
 """What an image shows: zero-shot topics, for balancing a dataset."""
 
-import json
 import re
 from dataclasses import dataclass, field
 from functools import cached_property
-from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
@@ -15,8 +13,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of, resize_crop
 from nextscale.infra.networks.hub import hash_file
-from nextscale.infra.networks.memory import cache_models, drop_outdated
-from nextscale.infra.recipe_paths import FilePath
+from nextscale.infra.networks.memory import drop_outdated
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import (
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
 
 OTHER = "other"
 _NUM_LABELS = 10  # Number of ImageNet classes to average. The ConSE paper found T = 10 best.
-_MAKE_EMBEDDINGS = "`python -m nextscale.operators.weights.make_embeddings`"
 
 # The bundled topics, each with the prompts whose mean embedding represents it.
 _PROMPTS = {
@@ -106,9 +102,6 @@ class Topics:
     # If the best score is below this value, the topic is `other`. Default: the threshold that was
     # measured for the model (see `operators.models.thresholds`).
     floor: float | None = None
-    # File with your own topics for the bundled model. Create it with
-    # `python -m nextscale.operators.weights.make_embeddings`.
-    embeddings: FilePath = ""
     # The encoder's prompts for each topic, such as {sky: [sky, clouds]}. Default: the built-in
     # prompts of a known topic, or else the topic's name.
     prompts: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -163,7 +156,7 @@ class Topics:
         if self.encoder:
             return ""
         self._check_known()
-        return f"{hash_file(EFFICIENTNET)} {hash_file(self._embeddings_file)}"
+        return f"{hash_file(EFFICIENTNET)} {hash_file(TOPIC_EMBEDDINGS)}"
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -172,12 +165,7 @@ class Topics:
             return self.topics
         if self.prompts:
             return tuple(self.prompts)
-        if self.encoder:
-            return tuple(_PHRASES)
-        if not self.embeddings:
-            return tuple(TOPICS)
-        self._check_known()
-        return tuple(_read_prompts(self._embeddings_file))
+        return tuple(_PHRASES if self.encoder else TOPICS)
 
     def prepare(self) -> None:
         """Encode the prompts, so that workers do not load the text encoder. Raises ConfigError."""
@@ -242,26 +230,15 @@ class Topics:
         model = self.encoder.model if self.encoder else ""
         return float(default_threshold(model, "topic", "`floor`"))
 
-    @property
-    def _embeddings_file(self) -> Path:
-        return Path(self.embeddings) if self.embeddings else TOPIC_EMBEDDINGS
-
     def _check_known(self) -> None:
-        """Raise ConfigError unless the embeddings file has all topics, so no encoder is needed."""
+        """Raise ConfigError unless the bundled model has all topics, so no encoder is needed."""
         if self.prompts:
-            raise ConfigError(
-                "`prompts` need a text encoder: set `encoder`, or create a file for `embeddings` "
-                f"with {_MAKE_EMBEDDINGS}"
-            )
-        if not self._embeddings_file.is_file():
-            raise ConfigError(f"embeddings {self.embeddings} does not exist: check the path")
-
-        known = _read_prompts(self._embeddings_file)
-        unknown = [topic for topic in self.topics if topic not in known]
+            raise ConfigError("`prompts` need a text encoder: set `encoder`")
+        unknown = [topic for topic in self.topics if topic not in TOPICS]
         if unknown:
             raise ConfigError(
-                f"no embedding for topic {', '.join(unknown)}. Known topics: {', '.join(known)}. "
-                f"For others, set `encoder`, or use {_MAKE_EMBEDDINGS}"
+                f"no embedding for topic {', '.join(unknown)}. Known topics: {', '.join(TOPICS)}. "
+                "For others, set `encoder`"
             )
 
     def _load_conse(self, device: str) -> Network:
@@ -276,8 +253,8 @@ class Topics:
         from nextscale.operators.models.mobilenets import load_efficientnet
 
         network = load_efficientnet(device)
-        known = list(_read_prompts(self._embeddings_file))
-        with safe_open(self._embeddings_file, "np") as file:
+        known = list(TOPICS)  # The file has their embeddings in this order.
+        with safe_open(TOPIC_EMBEDDINGS, "np") as file:
             class_embeddings = torch.from_numpy(file.get_tensor("labels")).float().to(device)
             topic_embeddings = torch.from_numpy(file.get_tensor("topics")).float().to(device)
         topic_indices = [known.index(name) for name in self.names]
@@ -330,11 +307,3 @@ class Topics:
 def _column_of(topic: str) -> str:
     """Return the name of a topic's score column, such as "topic_street_art" for "Street art"."""
     return "topic_" + re.sub(r"\W+", "_", topic.lower())
-
-
-@cache_models(4)
-def _read_prompts(file: Path) -> dict[str, list[str]]:
-    """Read the topics of an embeddings file, each with its prompts."""
-    with safe_open(file, "np") as opened:
-        prompts: dict[str, list[str]] = json.loads(opened.metadata()["topics"])
-    return prompts

@@ -9,7 +9,6 @@ import pyarrow as pa
 import pytest
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
@@ -146,22 +145,9 @@ def test_the_bundled_embeddings_belong_to_the_current_prompts() -> None:
         )
 
 
-def test_a_custom_embeddings_file_defines_its_own_topics(
-    tmp_path: Path, images: list[Pixels | None]
-) -> None:
+def test_the_bundled_embeddings_are_in_the_order_of_the_topics() -> None:
     with safe_open(TOPIC_EMBEDDINGS, "pt") as file:
-        labels = file.get_tensor("labels")
-        topics = file.get_tensor("topics")
-    custom_file = tmp_path / "own.safetensors"
-    # The file gives new names to the bundled embeddings of animals and food.
-    save_file(
-        {"labels": labels, "topics": topics[[2, 4]]},
-        custom_file,
-        metadata={"topics": json.dumps({"creature": ["animal"], "meal": ["food"]})},
-    )
-    operator = Topics(embeddings=str(custom_file), batch_rows=4)
-    assert operator(table(images[:2]))["topic"].to_pylist() == ["creature", "meal"]
-    assert operator.identity != Topics().identity
+        assert list(json.loads(file.metadata()["topics"])) == list(Topics().names)
     assert Topics(batch_rows=2).identity == Topics().identity
 
 
@@ -184,8 +170,6 @@ def test_invalid_settings_are_rejected() -> None:
         ValueError, match=r"no embedding for topic cars\. Known topics: landscape, .*`encoder`"
     ):
         Topics(topics=("animal", "cars")).prepare()
-    with pytest.raises(ValueError, match="embeddings /no/file does not exist"):
-        Topics(embeddings="/no/file").prepare()
     encoder = ImageFeatures("ViT-B-32")
     with pytest.raises(ValueError, match="template 'a photo' has no placeholder"):
         Topics(encoder, templates=("a photo",))
