@@ -25,7 +25,6 @@ from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.cost import Coefficients, ModelShape, cost_terms, flop_coefficients
 
 FORMAT = "nextscale calibration 2"
-_FORMAT_WITHOUT_CODES = "nextscale calibration 1"
 UNIT = "s"
 # At this limit, a time that is 1% off may change a coefficient by a factor of 3.
 MAX_CONDITION = 300.0
@@ -174,11 +173,6 @@ def read_calibration(path: str) -> Coefficients:
         reason = " ".join(str(error).split())
         raise ConfigError(f"calibration {path} is not readable: {reason}") from None
 
-    if isinstance(tree, dict) and tree.get("format") == _FORMAT_WITHOUT_CODES:
-        raise ConfigError(
-            f"calibration {path} charges image codes like text: run `nextscale packs calibrate` "
-            "again"
-        )
     if not isinstance(tree, dict) or tree.pop("format", None) != FORMAT:
         raise ConfigError(
             f"{path} is not a calibration file: use a file written by `nextscale packs calibrate`"

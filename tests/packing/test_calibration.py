@@ -222,16 +222,6 @@ def with_coefficient(tree, name, value):
     return tree | {"fitted": fitted | {"coefficients": fitted["coefficients"] | {name: value}}}
 
 
-def test_a_calibration_of_format_1_is_refused(tmp_path):
-    path = tmp_path / "calibration.json"
-    write_calibration(str(path), CALIBRATION)
-    tree = json.loads(path.read_bytes())
-    assert tree["format"] == "nextscale calibration 2"
-    path.write_text(json.dumps(tree | {"format": "nextscale calibration 1"}))
-    with pytest.raises(ConfigError, match="charges image codes like text: run `nextscale packs"):
-        read_calibration(str(path))
-
-
 def test_the_error_for_a_missing_file_names_the_calibrate_command(tmp_path):
     with pytest.raises(ConfigError, match="nextscale packs calibrate"):
         read_calibration(str(tmp_path / "none.json"))

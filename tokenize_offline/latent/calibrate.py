@@ -5,7 +5,7 @@ chapter 8). The bits are divided among the principal axes of the scale's cells, 
 quantized uniformly. Each scale is fitted to the residual that the coarser scales leave.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -35,9 +35,6 @@ _NUM_COARSE_SCALES = 3
 # This fraction of the mean variance is added to every axis, because the first scales have fewer
 # cells than dimensions.
 _SHRINKAGE = 0.02
-
-FitVectors = Callable[[Tensor, int], Tensor]
-"""Maps the residual cells [n, D] of a scale and a number of bits to their vectors [bits, D]."""
 
 
 def principal_vectors(rows: Tensor, num_bits: int) -> Tensor:
@@ -181,7 +178,6 @@ def fit_calibration(
     schedules: Schedules,
     latents: dict[int, Tensor],
     num_bits: int,
-    fit_vectors: FitVectors = principal_vectors,
 ) -> Calibration:
     """Fit the normalization of latents, and the bit vectors of every level and scale.
 
@@ -190,7 +186,6 @@ def fit_calibration(
         schedules: The grids of each level. Only the square schedules are used.
         latents: The latents [B, C, h, h] by level, from `encode_levels`.
         num_bits: Bits per code.
-        fit_vectors: The function that fits the bit vectors of one scale.
     """
     # The statistics ignore levels above `MAX_SIDE`, whose latents are only extrapolated.
     reference_level = max(level for level in latents if level <= MAX_SIDE)
@@ -202,9 +197,7 @@ def fit_calibration(
     for level, values in latents.items():
         features = F.pixel_unshuffle((values - mean) / deviation, files.patch_size)
         grids = schedules.nearest(1, 1, level).grids
-        vectors_by_num_scales[len(grids)] = _fit_scales(
-            features, grids, files.patch_size, num_bits, fit_vectors
-        )
+        vectors_by_num_scales[len(grids)] = _fit_scales(features, grids, files.patch_size, num_bits)
 
     checkpoint = files.checkpoint
     model = checkpoint.identity if checkpoint.commit else as_written(checkpoint.model)
@@ -217,9 +210,7 @@ def fit_calibration(
     )
 
 
-def _fit_scales(
-    residual: Tensor, grids: Sequence[Grid], patch_size: int, num_bits: int, fit: FitVectors
-) -> Floats:
+def _fit_scales(residual: Tensor, grids: Sequence[Grid], patch_size: int, num_bits: int) -> Floats:
     """Fit each scale's bit vectors to the error of the coarser scales. Returns [K, bits, D]."""
     by_scale = []
     for scale, grid in enumerate(grids):
@@ -227,7 +218,7 @@ def _fit_scales(
         # The margin lengthens the vectors to reach outliers, such as pure colours at coarse scales.
         is_coarse = scale < min(_NUM_COARSE_SCALES, len(grids) - 2)
         margin = _COARSE_MARGIN if is_coarse else _MARGIN
-        vectors = fit(rows.flatten(0, 1), num_bits) * margin
+        vectors = principal_vectors(rows.flatten(0, 1), num_bits) * margin
         quantized = _quantize(rows, vectors)
         residual = residual - enlarge_cells(quantized, grid, grids[-1], patch_size)
         by_scale.append(vectors)

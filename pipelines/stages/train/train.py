@@ -265,24 +265,3 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     total = min(config.steps, earlier_steps + config.epochs * steps_per_epoch)
     progress = f"{last_step:,} of {total:,} steps"
     return State(name, "done" if last_step >= total else "partial", progress)
-
-
-def losses(recipe: "Recipe", packs: TableRecord) -> list[str]:
-    """Return printable lines that compare the losses in the first and last step of a run."""
-    config = train_config(recipe, packs)
-    steps = read_log(f"{config.output}/{LOG}") if config else []
-    if not steps:
-        return []
-
-    first = steps[0]
-    last = steps[-1]
-    pairs = {"loss": (first["loss"], last["loss"])}
-    pairs[" text"] = first["text_loss"], last["text_loss"]
-    scales = zip(first["scale_losses"], last["scale_losses"], strict=True)
-    pairs |= {f" scale {scale}": pair for scale, pair in enumerate(scales, start=1)}
-
-    lines = [f"trained   {last['step']} steps, {last['tokens_per_s']:,.0f} tokens/s"]
-    for name, (first_loss, last_loss) in pairs.items():
-        if first_loss is not None and last_loss is not None:
-            lines.append(f"{name:<10}{first_loss:.3f} -> {last_loss:.3f}")
-    return lines
