@@ -6,7 +6,6 @@ import shlex
 import shutil
 import sys
 import textwrap
-import zipfile
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -34,8 +33,6 @@ from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
-from nextscale.pipelines.sources.first_samples import first_media
-from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import find_modality
 from nextscale.pipelines.tools.commands.cli import create_commands
 from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
@@ -68,7 +65,7 @@ def all_blocks(language: str) -> list[object]:
 
 @pytest.fixture(autouse=True)
 def my_lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The module `my_lab` with the operators and the source that readers are shown."""
+    """The module `my_lab` with the operators that readers are shown."""
     module = ModuleType("my_lab")
     monkeypatch.setitem(sys.modules, "my_lab", module)
     examples = (*blocks(OWN_OPERATOR, "python"), *blocks("CONTRIBUTING.md", "python"))
@@ -193,17 +190,6 @@ def test_example_operators_write_their_columns(photos: Path) -> None:
         batch = apply(operator, batch)
     assert 0 < batch["bright_fraction"][0].as_py() < 1
     assert batch["caption_chars"].to_pylist() == [8]  # "A rocket" has 8 characters.
-
-
-def test_example_source_reads_images(tmp_path: Path) -> None:
-    with zipfile.ZipFile(tmp_path / "scans.zip", "w") as archive:
-        archive.writestr("a.jpg", b"image")
-    # The fixture `my_lab` builds this module from the code in the documentation.
-    source = {"name": "scans", "kind": "my_lab:ZipImages"}
-    source["options"] = {"path": str(tmp_path / "scans.zip")}
-    recipe = build_recipe({"dataset": "d", "workspace": "w", "sources": [source]})
-    [scans] = recipe.sources
-    assert first_media(scans, list_source(scans)) == b"image"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)

@@ -138,9 +138,7 @@ def _location_sql(storage: Storage, samples: TableRecord) -> str:
     """
     kind = samples.metadata.get("kind", "")
     root = samples.metadata.get("path", "")
-    is_custom_source = ":" in kind
-    # Only the class of a custom source knows what its names are relative to.
-    folder = "NULL" if is_custom_source else literal(root.rstrip("/") + "/")
+    folder = literal(root.rstrip("/") + "/")
 
     zip_pattern = r"'(?is)(.*?\.zip)/(.*)'"
     archive = f"regexp_extract(s.uri, {zip_pattern}, 1)"
@@ -153,7 +151,7 @@ def _location_sql(storage: Storage, samples: TableRecord) -> str:
         f"|| {archive} ELSE {folder} || s.uri END"
     )
     # For these kinds of sources, the path alone is the location.
-    if kind in ("folder", "pairs") or is_custom_source:
+    if kind in ("folder", "pairs"):
         return file
 
     # `offset` is a byte offset if the sample has a `length`. Otherwise, `byte_range` is NULL, and

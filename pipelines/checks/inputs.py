@@ -92,7 +92,7 @@ def _check_workspace(
     check_lease_support(recipe.storage)
     for source in recipe.sources:
         # Wrong credentials must not leave an empty workspace behind.
-        if not source.is_custom and provider_of(source.storage.root):
+        if provider_of(source.storage.root):
             source.storage.check()
     recipe.storage.check(writable=True)
     check_workspace_format(recipe.storage)

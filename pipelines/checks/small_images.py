@@ -39,8 +39,6 @@ def describe_small_images(
     schedules = recipe.tokenizer.schedules
     sizes = []
     for source in recipe.sources:
-        if source.is_custom:  # Its reader may be slow or have side effects.
-            return None
         for size in _read_sizes(source, listings[source.name]):
             if _reaches(size, recipe.level, schedules):
                 return None

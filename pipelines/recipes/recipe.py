@@ -688,7 +688,6 @@ class Recipe:
         ]
         if self.evaluate.function:
             import_paths.append(self.evaluate.function)
-        import_paths += [source.kind for source in self.sources if source.is_custom]
 
         definitions: list[Any] = [type(self.tokenizer)]
         definitions += [type(operator) for operator in operators]

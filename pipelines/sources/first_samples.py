@@ -82,7 +82,7 @@ def check_samples(
             changed ``path`` would give existing samples new ids.
     """
     record = stored_index(storage, source, Tables.SAMPLES.of(source.name))
-    if record is not None and not source.is_custom:
+    if record is not None:
         _check_root(storage, source, entries, record)
     # A source that is already indexed with the same settings needs no further checks.
     if record is not None and record.row_spec == index_spec(source):
@@ -134,9 +134,7 @@ def _require_caption(source: Source, samples: list[dict[str, Any]]) -> None:
         metadata = json.loads(sample.get("metadata") or "{}")
         text_fields |= {name for name, value in metadata.items() if isinstance(value, str | list)}
 
-    if source.is_custom:
-        advice = "yield their `caption`"
-    elif text_fields:
+    if text_fields:
         advice = f"set `caption_column` to one of {', '.join(sorted(text_fields))}"
     else:
         advice = "add a column `caption`, or a.txt next to a.jpg"

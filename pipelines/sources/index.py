@@ -33,7 +33,6 @@ from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, te
 from nextscale.pipelines.sources.annotations import check_annotations
 from nextscale.pipelines.sources.archives import contains_images, index_images, list_archives
 from nextscale.pipelines.sources.formats import (
-    custom,
     folder,
     parallel_folders,
     tables,
@@ -288,9 +287,6 @@ def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
 
 def _read_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
     """Yield the samples in ``entries`` with their captions as the files contain them."""
-    if source.is_custom:
-        yield from custom.index(source, entries)
-        return
     if source.kind == "folder":  # One call for all files batches the reads of their sidecars.
         yield from format_of(source).index(source, source.storage, entries)
         return
@@ -479,12 +475,6 @@ def list_source(source: Source) -> list[SourceEntry]:
     Raises:
         ConfigError: If the source has no usable files, or if they have the wrong format.
     """
-    if source.is_custom:
-        entries = custom.list_entries(source)
-        if not entries:
-            raise ConfigError(f"source `{source.name}`: {source.kind} did not list any file")
-        return sorted(entries)
-
     message_prefix = f"source `{source.name}`: {source.storage.root}"
     # Auxiliary files, such as captions and image archives, only support the selected files.
     files, auxiliary = select_files(source)

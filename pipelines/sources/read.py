@@ -4,7 +4,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import ERROR_TYPE, WORKSPACE
-from nextscale.pipelines.sources.formats import csv, custom, jsonl, parquet
+from nextscale.pipelines.sources.formats import csv, jsonl, parquet
 from nextscale.pipelines.sources.formats.tar_members import read_sparse
 from nextscale.pipelines.sources.media_files import read_files
 from nextscale.pipelines.sources.source import Errors, Source
@@ -35,8 +35,6 @@ def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | N
     Returns:
         The bytes of each row, or None if the row has failed.
     """
-    if source.is_custom:
-        return custom.read_samples(source, rows, errors)
     storage = source.storage
     data: list[bytes | None] = [None] * len(rows)
 

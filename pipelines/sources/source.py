@@ -14,7 +14,7 @@ import posixpath
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
@@ -25,7 +25,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.recipe_paths import FilePath, as_written
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import Content, digest, sample_id
 from nextscale.infra.sql.queries import check_query
 from nextscale.infra.store.part_files import SUFFIX
@@ -183,8 +183,7 @@ class Source(TableOptions):
     # The name of the source. Sample ids are derived from it, so renaming it changes all of them.
     name: str
     # The container: folder, webdataset, parquet, jsonl (also for JSON), csv, or list for plain text
-    # with a row per line. `pairs` reads edits from any mix of tables. For a custom reader, give
-    # the import path of its class as `module:Class`.
+    # with a row per line. `pairs` reads edits from any mix of tables.
     kind: str
     # The location of the data: a folder, a file, a pattern such as data/*.tar, or a list of them.
     # It can be local or a URL such as s3://bucket. A file is identified by its path relative to
@@ -205,8 +204,6 @@ class Source(TableOptions):
     # for all of its sources. The default is text for jsonl, video for csv, pair for pairs, and
     # otherwise image.
     media: str | None = None
-    # Constructor arguments for the custom reader class that `kind` names.
-    options: dict[str, Any] = field(default_factory=dict, hash=False)
     # A table column, or a JSON field in tars, with a unique key for each sample. The sample then
     # keeps its id even if its content is replaced. By default, samples are identified by their
     # URL, path or content.
@@ -293,7 +290,7 @@ class Source(TableOptions):
             check_encoding(options.encoding)
             if options.query:
                 check_query(options.query)
-        if self.query and (self.is_custom or self.lists_media):
+        if self.query and self.lists_media:
             raise ConfigError(
                 f"source `{self.name}`: kind `{self.kind}` has no table for `query`: move it to "
                 "one of the `annotations`"
@@ -304,26 +301,15 @@ class Source(TableOptions):
             raise ConfigError("part_rows and part_files must be at least 1")
         if self.media is None:
             object.__setattr__(self, "media", KINDS.get(self.kind, DEFAULT_MODALITY))
-        if self.key_column and (self.is_custom or self.kind == "folder"):
+        if self.key_column and self.kind == "folder":
             raise ConfigError(
                 f"source `{self.name}`: `key_column` is for tables and tars, and the samples of "
                 f"kind `{self.kind}` already have keys: remove it"
             )
 
-        if not self.is_custom:
-            self._check_kind()
-            # The paths must be absolute, because workers may have another working directory.
-            self._convert_paths(lambda path: Storage(path).root)
-        elif self.modality.custom_type is not None:
-            self._convert_paths(as_written)  # The custom class may derive sample ids from the path.
-        else:
-            provided = " or ".join(
-                modality.plural for modality in all_modalities() if modality.custom_type
-            )
-            raise ConfigError(
-                f"source `{self.name}`: a class provides {provided}, not media "
-                f"`{self.media}`: use one of the kinds {', '.join(self.modality.kinds)}"
-            )
+        self._check_kind()
+        # The paths must be absolute, because workers may have another working directory.
+        self._convert_paths(lambda path: Storage(path).root)
 
     def _convert_paths(self, convert: Callable[[Any], str]) -> None:
         """Apply ``convert`` to ``self.path``, or to each of its items if it is a list."""
@@ -332,12 +318,13 @@ class Source(TableOptions):
         object.__setattr__(self, "path", path)
 
     def _check_kind(self) -> None:
-        """Raise ConfigError if the built-in ``kind`` is unknown or contradicts other settings."""
+        """Raise ConfigError if the ``kind`` is unknown or contradicts other settings."""
         if self.kind == "img2dataset":
             raise ConfigError("kind is 'img2dataset': use `webdataset` for its tars, or `parquet`")
         if self.kind not in KINDS:
             raise ConfigError(
-                f"kind is {self.kind!r}: choose one of {', '.join(KINDS)}, or `module:Class`"
+                f"kind is {self.kind!r}: choose one of {', '.join(KINDS)}. For another format, "
+                "see docs/guides/ray-data.md"
             )
         kinds = self.modality.kinds
         if self.kind not in kinds:
@@ -346,8 +333,6 @@ class Source(TableOptions):
             )
         if not self.path:
             raise ConfigError(f"source `{self.name}` has no `path`: add it")
-        if self.options:
-            raise ConfigError(f"source `{self.name}`: `options` are for classes only: remove them")
         if self.caption_files and (self.kind != "folder" or "*" not in self.caption_files):
             raise ConfigError(
                 f"caption_files is {self.caption_files!r}: use it with `kind: folder`, and with "
@@ -399,20 +384,13 @@ class Source(TableOptions):
         return PRESETS[self.format]
 
     @property
-    def is_custom(self) -> bool:
-        """Whether ``kind`` is the import path of a user's reader class."""
-        return ":" in self.kind
-
-    @property
     def is_remote(self) -> bool:
-        """Whether reading may wait for the network, which is assumed for custom readers."""
-        return self.is_custom or not self.storage.is_local
+        """Whether reading may wait for the network."""
+        return not self.storage.is_local
 
     @property
     def identity(self) -> dict[str, Any]:
         """The settings that determine the samples. If they change, the source is reindexed."""
-        if self.is_custom:
-            return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
         names = [option.name for option in fields(TableOptions)]
         names += ["key_column", "caption_files", "vector_columns"]
         settings = {name: getattr(self, name) for name in names}
@@ -433,8 +411,7 @@ class Source(TableOptions):
     @property
     def may_repeat_keys(self) -> bool:
         """Whether several rows can have the same key. Paths in folders and tars are unique."""
-        is_table = not (self.is_custom or self.lists_media)
-        return is_table or bool(self.key_column)
+        return not self.lists_media or bool(self.key_column)
 
     @property
     def storage(self) -> SourceStorage:
@@ -522,8 +499,6 @@ class Modality(ABC):
     recipe: str  # The import path of the `Recipe` class, which is in a higher layer.
 
     kinds: tuple[str, ...]  # The kinds of sources that can contain this modality.
-    # The type that a custom reader returns for a sample, or None if custom readers are unsupported.
-    custom_type: type | None = None
     settings: tuple[str, ...] = ()  # Fields of `Source`, besides columns, that affect the samples.
     # The line of a source that `nextscale init` asks the user to complete for an unknown table.
     columns_line = "messages_column: COLUMN  # Or set prompt_column and response_column."

@@ -30,12 +30,6 @@ def rate(batch):
 class Texts:
     count: int = 3
 
-    def list_files(self):
-        yield "file", "1"
-
-    def list_samples(self, file):
-        yield {"key": "a"}
-
     def read(self, file, key):
         return {"text": "The boats leave at dawn."}
 """
@@ -59,22 +53,22 @@ def edit(old, new):
     return path.read_text()
 
 
-def test_a_notebook_stops_until_it_reloads_its_operator_and_source(lab, curate_here):
+def test_a_notebook_stops_until_it_reloads_its_operator(lab, curate_here):
     operator = {"use": "edited_lab:rate", "reads": ["bytes"], "columns": {"rating": "int64"}}
     tree = {
         "media": "text",
         "dataset": "d",
         "workspace": "workspace",
-        "sources": [{"name": "s", "kind": "edited_lab:Texts"}],
+        "sources": [{"name": "s", "kind": "jsonl", "path": "texts.jsonl"}],
         "scores": [{"name": "g", "operators": [operator]}],
     }
+    Path("texts.jsonl").write_text(json.dumps({"text": "The boats leave at dawn."}))
     Path("d.yaml").write_text(json.dumps(tree))
     recipe = nextscale.load_recipe("d.yaml")
     curate_here(recipe)
 
-    # Edit the module's file: the operator now rates 500, and the source gives another text.
+    # Edit the module's file: the operator now rates 500.
     edit("* 2", "* 500")
-    edit("dawn", "noon")
     with pytest.raises(ConfigError, match=CHANGED):
         nextscale.run(recipe)
     with pytest.raises(ConfigError, match=CHANGED):
@@ -84,9 +78,6 @@ def test_a_notebook_stops_until_it_reloads_its_operator_and_source(lab, curate_h
     importlib.reload(lab)
     curate_here(recipe)
     assert query(recipe, "SELECT rating FROM results") == [(500,)]
-    assert query(recipe, "SELECT segments[1].text FROM documents") == [
-        ("The boats leave at noon.",)
-    ]
 
 
 @pytest.mark.parametrize(

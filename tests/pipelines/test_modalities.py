@@ -54,7 +54,6 @@ class Programs(Texts):
     heading = "Source code"
     recipe = f"{__name__}:ProgramRecipe"
     kinds = ("folder", "webdataset")
-    custom_type = None
     suffixes = frozenset({"py", "c"})
     starter = Path("starter.yaml")
 

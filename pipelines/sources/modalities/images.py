@@ -68,7 +68,6 @@ class Images(Modality):
     # The scores of an image take 6 kB, and one task merges a part. A tar often has 10,000 images.
     files_per_part = 4
     kinds = ("folder", "webdataset", *TABLE_KINDS)
-    custom_type = bytes
     columns_line = "image_column: COLUMN"
     with_captioner = (
         "set `captions.operator` to {engine: transformers, keep_given: true, "

@@ -151,7 +151,6 @@ class Texts(Chats):
     recipe = "nextscale.pipelines.recipes.texts:TextRecipe"
     kinds: tuple[str, ...] = (*TABLE_KINDS, "folder", "webdataset")
     suffixes = frozenset({"txt", "md"})
-    custom_type: type | None = Mapping
     # This holds about 300,000 compressed web pages, but would hold only a tenth as many images.
     max_parquet_bytes = 256 << 20
     columns_line = "text_column: COLUMN"

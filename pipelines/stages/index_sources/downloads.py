@@ -80,9 +80,8 @@ def check_downloads(recipe: Recipe, listings: Listings) -> None:
         return
 
     for source in recipe.sources:
-        is_table = not (source.is_custom or source.lists_media)
         can_name_images = source.modality.image_names_in is not None
-        if not is_table or not can_name_images:
+        if source.lists_media or not can_name_images:
             continue
         url = find_url(source, listings[source.name])
         if url:

@@ -113,8 +113,7 @@ def _describe_source(storage: Storage, samples: TableRecord) -> Row:
     candidates = (record.metadata for record in (*earlier, samples) if record)
     listing: Row = next((metadata for metadata in candidates if "path" in metadata), {})
     kind = listing.get("kind", "")
-    # The path of a custom source, `module:Class`, may be a connection string with a password.
-    location = "" if ":" in kind else public_name(listing.get("path", ""))
+    location = public_name(listing.get("path", ""))
     return {"source": name, "kind": kind, "location": location}
 
 

@@ -299,8 +299,6 @@ def _check_output(recipe: Recipe, export: Storage) -> None:
     if export.is_file() or (export.names() and not export.exists(MARKER)):
         raise ConfigError(f"{export.root} contains other files than an export: choose a new folder")
     for source in recipe.sources:
-        if source.is_custom:
-            continue
         is_inside_export = f"{source.storage.root}/".startswith(f"{export.root}/")
         typical_file = export.path("train/0.jpg")
         if is_inside_export or is_in_source(source)(typical_file):

@@ -180,11 +180,10 @@ def test_each_dataset_has_its_own_scores_and_captions(storage: Storage) -> None:
         ("parquet", "/b/c.jpg", None, None, "/b/c.jpg"),
         ("csv", "s3://b/c.mp4", None, None, "s3://b/c.mp4"),
         ("csv", "workspace:media/b.bin", 0, 9, "{root}/ws/media/b.bin#bytes=0-8"),
-        ("my:Source", "b", 0, 9, None),
     ],
 )
 def test_the_location_of_a_sample_depends_on_the_kind_of_its_source(
-    tmp_path: Path, kind: str, uri: str, offset: int, length: int, expected: str | None
+    tmp_path: Path, kind: str, uri: str, offset: int, length: int, expected: str
 ) -> None:
     storage = Storage(str(tmp_path / "ws"))
     fill(storage)
@@ -196,7 +195,7 @@ def test_the_location_of_a_sample_depends_on_the_kind_of_its_source(
     [(location,)] = rows(
         catalog.connect(storage), "SELECT location FROM results WHERE source = 'a'"
     )
-    assert location == (expected and expected.format(root=tmp_path))
+    assert location == expected.format(root=tmp_path)
 
     # fsspec can open the location of a file inside a ZIP archive.
     if "ZIP" in uri:

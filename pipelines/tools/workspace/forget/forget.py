@@ -312,7 +312,7 @@ def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
 
     The inputs are the sources, the blocklists, and the files with overrides and requested ids.
     """
-    source_tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
+    source_tests = [is_in_source(source) for source in recipe.sources]
     list_paths = [ids_file] if ids_file else []
     if recipe.overrides:
         list_paths.append(recipe.overrides)
