@@ -265,9 +265,6 @@ def status(
             "Follow the progress of an active run, even if it is on another machine.", "--watch"
         ),
     ] = False,
-    runs: Annotated[
-        bool, option("List past runs: who computed each table, and what it cost.", "--runs")
-    ] = False,
 ) -> None:
     """Draw the job, with each table's state, rows and time."""
     with without_garbage_collection():  # Imports take most of this command's time.
@@ -275,14 +272,10 @@ def status(
         from nextscale.pipelines.tools.workspace.status import (
             activity_lines,
             graph_lines,
-            run_lines,
             status,
         )
 
         dataset = load(recipe, overrides)
-    if runs:
-        print_lines(run_lines(dataset.storage, dataset.dataset))
-        return
     print_lines(activity_lines(dataset.storage, watch))
     states = status(dataset)
     print_lines(graph_lines(dataset.storage, states))

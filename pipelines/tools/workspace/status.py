@@ -2,18 +2,15 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import Any
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables, parse_table, stage_of
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -24,8 +21,6 @@ from nextscale.pipelines.stages.train.train import train_state
 from nextscale.pipelines.tools.reports.job_graph import describe_time, draw_lanes, latest_runs
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 
-RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
-NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # Tables without operators record no costs.
 MAX_SILENT_POLLS = 3  # A lease that stays unchanged for more polls is reported as silent.
 
 
@@ -76,33 +71,6 @@ def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
         previous_stage = stage
         duration = f"  ({describe_time(runs[table])})" if table in runs else ""
         yield f"{label:<20} {lanes[table]}{state.state:<8} {table:<28} {state.reason}{duration}"
-
-
-def run_lines(storage: Storage, dataset: str) -> Iterator[str]:
-    """Yield a text table of a dataset's past runs, with their time, cost, user and bottleneck."""
-    total: Counter[str] = Counter()
-    yield RUN_LINE("started", "time", "rows", "CPU", "GPU", "cost", "table", "by")
-    for name in storage.names("runs"):
-        run = {**NO_COSTS, **storage.read_json(f"runs/{name}")}
-        if run.get("dataset") != dataset:
-            continue
-        total.update({cost: run[cost] for cost in NO_COSTS})
-        started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started_unix_s"]))
-        duration = clock(run["duration_s"])
-        rows = f"{run.get('rows_computed', run['rows_out']):,.0f}"
-        user = f"{run['user']}@{run['host']}"
-        yield RUN_LINE(started, duration, rows, *_format_costs(run), run["table"], user)
-
-        pool = run.get("pool", {})
-        notes = [note for note in (busy_fractions(run, pool), advise(run, pool)) if note]
-        if notes:  # They are aligned with the table's name.
-            yield RUN_LINE("", "", "", "", "", "", ". ".join(notes), "").rstrip()
-    yield RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip()
-
-
-def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
-    """Format the CPU time, the GPU time and the price of a run."""
-    return clock(run["cpu_s"]), clock(run["gpu_s"]), f"{run['cost']:,.2f}"
 
 
 def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[State]:

@@ -34,7 +34,6 @@ from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score_source
-from nextscale.pipelines.tools.workspace.status import run_lines
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 # Workers cannot import a test module: its classes travel by value.
@@ -151,7 +150,7 @@ def score(recipe, workspace, run, operators, **pool):
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_path, capsys):
+def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_path):
     def operators(model):
         return Clarity(), model, Double(model)
 
@@ -179,8 +178,7 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
     run = run_of(recipe.storage, record)
     assert run["device_class"].endswith(" cuda")
     assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
-    print(*run_lines(recipe.storage, run["dataset"]), sep="\n")
-    assert "busy: prepare " in capsys.readouterr().out
+    assert "busy: prepare " in busy_fractions(run, run["pool"])
 
 
 def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(

@@ -17,6 +17,7 @@ import pytest
 import yaml
 from fsspec import AbstractFileSystem
 
+import nextscale
 from nextscale.infra.installation import install_command
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
@@ -320,12 +321,10 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
         curate_here(load_recipe(path))
     assert {state for state, _ in states(path)} == {"done"}
 
-    # The list of runs shows who ran each table, and at what cost.
-    assert main(["status", path, "--runs"]) == 0
-    _, *runs, total = capsys.readouterr().out.splitlines()
-    # Each of the five tables has one line that is not indented.
-    assert len([line for line in runs if not line.startswith(" ")]) == 5
-    assert re.search(r"load \d+%, operators \d+%, write \d+%", "".join(runs))
+    # The view `runs` shows who ran each of the five tables, and at what cost.
+    with nextscale.connect(path) as con:
+        [(num_runs, cost)] = con.sql("SELECT count(*), sum(cost) FROM runs").fetchall()
+    assert num_runs == 5
     records = [json.loads(file.read_text()) for file in (tmp_path / "workspace/runs").iterdir()]
     assert {(run["recipe"], run["user"], run["host"]) for run in records} == {
         (path, getpass.getuser(), socket.gethostname())
@@ -333,7 +332,7 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     cpu_s = sum(run.get("reserved_cpu_s", 0) for run in records)
     assert cpu_s > 0
     # The price of 36e6 per CPU hour is 10,000 per CPU second.
-    assert float(total.split()[-1].replace(",", "")) == pytest.approx(cpu_s * 10_000, abs=0.01)
+    assert cost == pytest.approx(cpu_s * 10_000, abs=0.01)
 
     # A new rule makes the decisions stale, and the later tables wait for them.
     rule = json.dumps([{"name": "sharp", "keep": "clarity > 0.9"}])
