@@ -23,13 +23,9 @@ from nextscale.pipelines.mixing.components import (
     select_components,
 )
 from nextscale.pipelines.recipes.kinds import find_recipe
-from nextscale.pipelines.recipes.mixture import (
-    Mixture,
-)
+from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import open_session
-from nextscale.pipelines.stages.extract_codes.token_tables import (
-    note_demonstration_codes,
-)
+from nextscale.pipelines.stages.extract_codes.token_tables import note_demonstration_codes
 
 
 def mix(

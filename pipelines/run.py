@@ -27,11 +27,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.operator import asks_model
 from nextscale.pipelines import conversations, edits, images, texts, videos, web_pages
 from nextscale.pipelines.checks.columns import check_rules
-from nextscale.pipelines.checks.endpoints import (
-    check_endpoints,
-    prepare_models,
-    wait_for_engines,
-)
+from nextscale.pipelines.checks.endpoints import check_endpoints, prepare_models, wait_for_engines
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.checks.small_images import describe_small_images

@@ -19,11 +19,7 @@ from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.tables.accounting import USES
 from nextscale.infra.user_errors import explain_errors
-from nextscale.lab.compare.arms import (
-    make_arms,
-    write_packs,
-    write_validation_packs,
-)
+from nextscale.lab.compare.arms import make_arms, write_packs, write_validation_packs
 from nextscale.lab.compare.experiment import Experiment
 from nextscale.lab.compare.page import write_page
 from nextscale.lab.compare.results import ExperimentResults

@@ -11,9 +11,7 @@ from nextscale.infra.tables.record_format import check_workspace_format
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import (
-    Recipe,
-)
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.first_samples import check_samples, first_media, samples_to_check
@@ -22,9 +20,7 @@ from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
 from nextscale.pipelines.stages.recaption.images import caption_scorers
-from nextscale.pipelines.stages.score.fitted.fitting import (
-    check_references,
-)
+from nextscale.pipelines.stages.score.fitted.fitting import check_references
 from nextscale.pipelines.stages.select_frames import frame_operators
 from nextscale.tokenize_offline import text
 

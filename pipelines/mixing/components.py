@@ -13,11 +13,7 @@ from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.recipes.mixture import (
-    Mixture,
-    MixtureComponent,
-    load_dataset_recipe,
-)
+from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent, load_dataset_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe, run
 from nextscale.pipelines.stages.context import Run
@@ -26,9 +22,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     calibrate_tokenizer,
     needs_calibration,
 )
-from nextscale.pipelines.stages.extract_codes.token_tables import (
-    chat_phases,
-)
+from nextscale.pipelines.stages.extract_codes.token_tables import chat_phases
 from nextscale.pipelines.stages.pack.mixture import (
     dataset_of,
     held_out_of,

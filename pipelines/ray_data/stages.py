@@ -24,11 +24,7 @@ from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.chat_completions import check_endpoint
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.transitions import TRANSITIONS
-from nextscale.pipelines.ray_data.bookkeeping import (
-    CodesId,
-    DocumentIds,
-    FailBadCaptions,
-)
+from nextscale.pipelines.ray_data.bookkeeping import CodesId, DocumentIds, FailBadCaptions
 from nextscale.pipelines.ray_data.steps import (
     Media,
     Step,

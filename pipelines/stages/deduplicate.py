@@ -7,9 +7,7 @@ from dataclasses import replace
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
-from nextscale.pipelines.recipes.recipe import (
-    Recipe,
-)
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Run, Scored, select_tables
 
 

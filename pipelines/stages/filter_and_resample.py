@@ -8,9 +8,7 @@ from dataclasses import replace
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.decide import Decide, Decision
-from nextscale.pipelines.recipes.recipe import (
-    Recipe,
-)
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Curated, Run, Scored
 
 

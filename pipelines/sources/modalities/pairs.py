@@ -12,9 +12,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import Content, digest, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.formats.file_types import IMAGES
-from nextscale.pipelines.sources.formats.parquet_schema import (
-    all_columns,
-)
+from nextscale.pipelines.sources.formats.parquet_schema import all_columns
 from nextscale.pipelines.sources.pairs.pair_images import read_pairs
 from nextscale.pipelines.sources.pairs.pair_keys import identify_pairs
 from nextscale.pipelines.sources.pairs.pairs import pair_rows

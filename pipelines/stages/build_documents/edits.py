@@ -22,11 +22,7 @@ from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import failure
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import (
-    Curated,
-    Run,
-    score_columns,
-)
+from nextscale.pipelines.stages.context import Curated, Run, score_columns
 from nextscale.pipelines.stages.inputs import KeptInput
 
 

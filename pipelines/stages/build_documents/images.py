@@ -11,10 +11,7 @@ from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
-from nextscale.pipelines.stages.recaption.choices import (
-    UsableChoicesInput,
-    variant_conditions,
-)
+from nextscale.pipelines.stages.recaption.choices import UsableChoicesInput, variant_conditions
 from nextscale.pipelines.stages.recaption.images import CaptionedImages
 
 

@@ -14,10 +14,7 @@ from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import (
-    Curated,
-    Run,
-)
+from nextscale.pipelines.stages.context import Curated, Run
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.score.pages import with_verdicts
 

@@ -12,9 +12,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     calibrate_tokenizer,
     check_calibration,
 )
-from nextscale.pipelines.stages.extract_codes.token_tables import (
-    update_tokens,
-)
+from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
 
 
 def extract_codes(run: Run[Recipe], documents: TableRecord) -> list[TableRecord]:

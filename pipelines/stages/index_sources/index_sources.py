@@ -5,9 +5,7 @@ The readers of all formats are in `pipelines.sources`.
 
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.recipes.recipe import (
-    Recipe,
-)
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_phase, list_sources
 from nextscale.pipelines.sources.joined_tables import index_and_join

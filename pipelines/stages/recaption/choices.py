@@ -22,12 +22,7 @@ from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.parts import DatasetPart
-from nextscale.pipelines.stages.inputs import (
-    KeptInput,
-    ScoreColumns,
-    passes_gate,
-    read_for_slice,
-)
+from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns, passes_gate, read_for_slice
 
 Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # Maps sample ids to lists of {text, weight}.
 

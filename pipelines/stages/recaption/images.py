@@ -27,9 +27,7 @@ from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput
-from nextscale.pipelines.stages.recaption.choices import (
-    GivenChoicesInput,
-)
+from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
 from nextscale.pipelines.stages.recaption.inherited_captions import inherit_captions
 

@@ -47,16 +47,9 @@ from nextscale.pipelines.sources import contents
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run, Scored, select_tables
-from nextscale.pipelines.stages.inputs import (
-    SampleInput,
-    StoredInput,
-    passes_gate,
-)
+from nextscale.pipelines.stages.inputs import SampleInput, StoredInput, passes_gate
 from nextscale.pipelines.stages.score.blocked import blocklist_phase
-from nextscale.pipelines.stages.score.fitted.fitting import (
-    fit_operator,
-    needs_fitting,
-)
+from nextscale.pipelines.stages.score.fitted.fitting import fit_operator, needs_fitting
 from nextscale.pipelines.stages.score.overrides import update_overrides
 
 # The default for score groups that only read stored columns, where a row takes microseconds.

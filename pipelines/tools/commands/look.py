@@ -269,11 +269,7 @@ def status(
     """Draw the job, with each table's state, rows and time."""
     with without_garbage_collection():  # Imports take most of this command's time.
         from nextscale.infra.tables.leases import list_leases
-        from nextscale.pipelines.tools.workspace.status import (
-            activity_lines,
-            graph_lines,
-            status,
-        )
+        from nextscale.pipelines.tools.workspace.status import activity_lines, graph_lines, status
 
         dataset = load(recipe, overrides)
     print_lines(activity_lines(dataset.storage, watch))

@@ -16,11 +16,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.operators.operator import encoder_of, name_of
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.summary.card_facts import (
-    METADATA_FIELDS,
-    describe_rule,
-    licence_sql,
-)
+from nextscale.pipelines.summary.card_facts import METADATA_FIELDS, describe_rule, licence_sql
 from nextscale.pipelines.summary.funnel import NOT_SAMPLES
 from nextscale.pipelines.tools.export.examples import ALL_FIELDS, Inputs, Settings
 from nextscale.pipelines.tools.export.file_names import LISTS

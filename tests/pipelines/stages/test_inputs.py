@@ -26,12 +26,7 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.inputs import (
-    DocumentInput,
-    KeptInput,
-    SampleInput,
-    ScoreColumns,
-)
+from nextscale.pipelines.stages.inputs import DocumentInput, KeptInput, SampleInput, ScoreColumns
 
 SCORES = pa.schema([("sample_id", pa.string()), ("width", pa.int32()), ERROR])
 BAD = {"stage": "probe", "type": "cut", "message": "m"}

@@ -19,13 +19,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 from nextscale.pipelines.summary.counts import frames_of
-from nextscale.pipelines.summary.funnel import (
-    STALE,
-    distributions,
-    funnel,
-    text_table,
-    topics,
-)
+from nextscale.pipelines.summary.funnel import STALE, distributions, funnel, text_table, topics
 from nextscale.pipelines.tools.reports.stats import stats_lines
 
 

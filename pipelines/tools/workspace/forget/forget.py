@@ -41,10 +41,7 @@ from nextscale.pipelines.stages.pack.purge_packs import (
     unfinished_files,
 )
 from nextscale.pipelines.summary.subset import stored_subsets
-from nextscale.pipelines.tools.export.shards import (
-    EXPORTS,
-    exports_elsewhere,
-)
+from nextscale.pipelines.tools.export.shards import EXPORTS, exports_elsewhere
 from nextscale.pipelines.tools.pages.html import is_own_page
 from nextscale.pipelines.tools.reports.search import index
 from nextscale.pipelines.tools.workspace.forget.condition import METADATA

@@ -17,10 +17,7 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.video.previews import SHORT_SIDE, frames_at, middle_frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.summary.motion_classes import ClassCount, class_counts
-from nextscale.pipelines.tools.reports.clips import (
-    MAX_PARTS,
-    choose_clips,
-)
+from nextscale.pipelines.tools.reports.clips import MAX_PARTS, choose_clips
 
 FEW = {"stage": "frames", "type": "too_few_frames", "message": ""}
 Classes = Sequence[str | None]

@@ -11,14 +11,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from docs.tools.tables_doc import (
-    OPERATORS,
-    QUERIES,
-    TABLES,
-    describe_views,
-    document,
-    view_fields,
-)
+from docs.tools.tables_doc import OPERATORS, QUERIES, TABLES, describe_views, document, view_fields
 from nextscale.infra.schema import (
     COMPARISONS,
     DECISIONS,

@@ -35,12 +35,7 @@ from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.recipes.images import (
-    Captions,
-    ImageDocuments,
-    ImageRecipe,
-    default_scores,
-)
+from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe, default_scores
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source

@@ -26,11 +26,7 @@ from nextscale.packing.strategies import Packing
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.tools.commands.cli import main as run_cli
-from nextscale.pipelines.tools.workspace.verify import (
-    find_errors,
-    load_phase,
-    verify_packs,
-)
+from nextscale.pipelines.tools.workspace.verify import find_errors, load_phase, verify_packs
 from tests.schedules import first_scales
 
 Rows = list[dict[str, Any]]
