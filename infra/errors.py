@@ -62,6 +62,14 @@ class StoreUnavailableError(StorageError, ConnectionError):
     """An object store does not answer, or refuses all files. This is never the fault of a row."""
 
 
+class ServerUnavailableError(NextscaleError, ConnectionError):
+    """The server of a model does not answer. This is never the fault of a row."""
+
+
+class UnusableAnswersError(ConfigError):
+    """Nearly all answers of a model fail a check, so that further requests would be wasted."""
+
+
 class LeaseLostError(StorageError):
     """This run has lost its lock, because it was unresponsive for so long that it seemed dead."""
 

@@ -22,7 +22,7 @@ from nextscale.infra.store.storage import client_errors
 # The extras of pyproject.toml, each with the modules that it installs.
 EXTRAS = {
     "query": "duckdb pandas safetensors braceexpand threadpoolctl",
-    "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 ftfy numba",
+    "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 ftfy numba aiohttp",
     "models": "torch torchvision open_clip transformers",
     "tokenize": "tiktoken diffusers",
     "train": "deepspeed tensorboard",
@@ -31,7 +31,7 @@ EXTRAS = {
     "semantic": "faiss sklearn",
     "explore": "flask",
     "video": "av",
-    "download": "aiohttp protego cachetools",
+    "download": "protego cachetools",
     "pdq": "pdqhash",
     "delta": "deltalake",
     "lance": "lance",
@@ -39,7 +39,6 @@ EXTRAS = {
     "gcs": "gcsfs",
     "azure": "adlfs",
     "wandb": "wandb",
-    "vlm": "openai",
     "vllm": "vllm",
     "ocr": "rapidocr onnx onnxruntime",
     "text": "py3langid",

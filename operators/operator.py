@@ -161,6 +161,11 @@ def asks_model(operator: Operator) -> bool:
     return getattr(operator, "asks_model", False)
 
 
+def asks_server(operator: Operator) -> bool:
+    """Return whether a server gives the operator's answers, in a pass before the operator runs."""
+    return getattr(operator, "asks_server", False)
+
+
 def is_custom(operator: Operator) -> bool:
     """Return whether the operator runs a user's class or function instead of built-in code."""
     return not is_built_in(type(operator)) or isinstance(operator, FunctionOperator)

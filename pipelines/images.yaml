@@ -75,7 +75,9 @@ captions:
     model: Qwen/Qwen3-VL-8B-Instruct
     prompt: describe_detailed.txt
     max_tokens: 300
-  rules: [{name: bad_caption, keep: "len(checks) = 0"}]        # Rejects loops, refusals and markup.
+  # An answer fails a check if it loops, refuses, or does not fit its image by the `encoder`. The
+  # image then keeps its given caption, and is rejected if that fails too.
+  rules: [{name: bad_caption, keep: "len(checks) = 0"}]
 
 # Images are stored and tokenized at this resolution: 64, 128, 256, 512 or 1024.
 # `inversion` is the fraction from which the model learns to caption instead (section 6.7).

@@ -27,7 +27,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.operator import asks_model
 from nextscale.pipelines import conversations, edits, images, texts, videos, web_pages
 from nextscale.pipelines.checks.columns import check_rules
-from nextscale.pipelines.checks.endpoints import check_endpoints, prepare_models, wait_for_engines
+from nextscale.pipelines.checks.endpoints import check_cluster, check_endpoints, prepare_models
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.checks.small_images import describe_small_images
@@ -281,7 +281,7 @@ def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
         check_weights([recipe.tokenize.operator])
     listings = check_inputs(recipe)
     outdated = outdated_tables(recipe, listings, with_tokens)
-    check_endpoints(recipe, outdated)
+    check_endpoints(recipe.storage, outdated)
     return RunPlan(listings, outdated)
 
 
@@ -338,10 +338,11 @@ def require_pools(
         curate_only: Whether to ignore the pools of the steps after curation.
 
     Raises:
-        ConfigError: If the cluster's nodes do not join in time, or a model cannot be used.
+        ConfigError: If the cluster's nodes do not join in time, or a model or a server cannot
+            be used.
     """
     for section, pool in recipe.pools(curate_only).items():
         # The count is not needed. The call waits until a worker fits, or raises ConfigError.
         count_workers(f"{section}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
-    wait_for_engines(recipe, outdated)
+    check_cluster(outdated)
     prepare_models(outdated)

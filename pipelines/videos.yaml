@@ -88,7 +88,7 @@ transitions:
     engine: openai                 # Writes the missing captions, and the texts between frames.
     base_url: http://localhost:8000/v1
     model: Qwen/Qwen3-VL-8B-Instruct
-    caption_prompt: caption_clip.txt
+    caption_prompt: describe_clip.txt
   pool: {unit_rows: 16}
   rules: [{name: bad_text, keep: "len(checks) = 0"}]           # Rejects loops, refusals and markup.
 documents: {level: 512}

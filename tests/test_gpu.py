@@ -192,10 +192,13 @@ def test_raft_gives_the_optical_flow_of_the_cpu(batch):
 @needs_values
 def test_a_local_captioner_counts_the_same_prompt_tokens_as_on_the_cpu(batch, tmp_path):
     save_tiny_qwen(tmp_path)
+    # A given caption would replace the answers of this untrained model.
+    rows = batch.slice(0, 2).drop_columns("caption")
+    rows = rows.append_column("caption", pa.nulls(2, pa.string()))
 
     def caption(device):
         operator = Caption(engine="transformers", model=str(tmp_path), max_tokens=3, device=device)
-        return operator(batch.slice(0, 2))["num_prompt_tokens"].to_pylist()
+        return operator(rows)["num_prompt_tokens"].to_pylist()
 
     cpu, gpu = on_both(caption)
     assert gpu == cpu != [None, None]

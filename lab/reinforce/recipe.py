@@ -7,7 +7,7 @@ from typing import Literal
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.lab.reinforce.config import ReinforceConfig
-from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.tokenize_offline.protocol import NamedTokenizer
 
 
@@ -40,7 +40,7 @@ class RewardSource(Endpoint):
 
     @property
     def name(self) -> str:
-        return self.base_url or self.function
+        return ", ".join(self.addresses) or self.function
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,29 +12,22 @@ The server returns a number, or null, for each image and reward:
 
 import base64
 import inspect
-import json
 import logging
 import math
-import time
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ServerUnavailableError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.lab.reinforce.recipe import RewardSource
-from nextscale.operators.vlm.chat_completions import EndpointError, checked, send_all
-
-if TYPE_CHECKING:
-    from openai import AsyncOpenAI
+from nextscale.operators.vlm.client import Request, send_all, send_once
+from nextscale.operators.vlm.endpoint import EndpointError
 
 logger = logging.getLogger(__name__)
-
-_RETRY_S = 10.0  # Seconds between attempts to reach an unavailable server.
 
 Values = dict[str, NDArray[np.float64]]
 """The rewards [G] of a group of images by name. Missing values are NaN."""
@@ -99,12 +92,8 @@ def _check_server(source: RewardSource, kinds: Collection[bool]) -> None:
 
     One request is sent per value in ``kinds``: with an input image for True, and without for False.
     """
-    grey = np.full((256, 256, 3), 128, np.uint8)
-    white = np.full((256, 256, 3), 255, np.uint8)
     for has_inputs in kinds:
-        inputs = [white] if has_inputs else []
-        body = _request_body(RatedGroup([grey], "a grey square", inputs))
-        result = _send_requests(replace(source, max_retries=0), {"check": body})["check"]
+        result = send_once(source, _test_request(has_inputs))
         if isinstance(result, EndpointError):
             raise ConfigError(f"rewards: {source.name}: {result.message}. Check the server")
 
@@ -134,39 +123,30 @@ def rate_images(source: RewardSource, groups: Sequence[RatedGroup]) -> list[Valu
     if source.function:
         values = {key: _call_function(source, group) for key, group in applicable_groups.items()}
     else:
-        values = _ask_server(
-            source, {key: _request_body(group) for key, group in applicable_groups.items()}
-        )
+        values = _ask_server(source, applicable_groups)
     return [values.get(str(number), {}) for number in range(len(groups))]
 
 
-def _ask_server(source: RewardSource, bodies: Mapping[str, Any]) -> dict[str, Values]:
+def _ask_server(source: RewardSource, groups: Mapping[str, RatedGroup]) -> dict[str, Values]:
     """Send reward requests, and return their rewards under the same keys.
 
-    Connection errors are retried for ``source.wait_s`` seconds. A failed request gives NaN.
+    A failed request gives NaN, and so do all requests after an outage of ``source.wait_s`` seconds.
     """
-    answers: dict[str, Any] = {}
-    deadline = time.monotonic() + source.wait_s
-    while len(answers) < len(bodies):
-        pending = {key: body for key, body in bodies.items() if key not in answers}
-        for key, result in _send_requests(source, pending).items():
-            if not isinstance(result, EndpointError):
-                answers[key] = result
-            elif result.type != "connection" or time.monotonic() >= deadline:
-                logger.warning(
-                    f"rewards: {source.name}: {result.message}. The group is not trained"
-                )
-                answers[key] = {}
+    requests = [_request(group) for group in groups.values()]
+    has_inputs = any(group.inputs for group in groups.values())
+    try:
+        results = send_all(source, requests, probe=_test_request(has_inputs))
+    except ServerUnavailableError as error:
+        problem, _, _ = str(error).partition(". Check the server")
+        results = [EndpointError("connection", problem)] * len(requests)
 
-        if len(answers) < len(bodies):
-            logger.warning(
-                f"rewards: cannot connect to {source.name}. Trying again in {_RETRY_S:.0f} s"
-            )
-            time.sleep(_RETRY_S)
-    return {
-        key: _reward_arrays(source, answers[key], len(body["images"]))
-        for key, body in bodies.items()
-    }
+    rewards = {}
+    for (key, group), result in zip(groups.items(), results, strict=True):
+        if isinstance(result, EndpointError):
+            logger.warning(f"rewards: {source.name}: {result.message}. The group is not trained")
+            result = {}
+        rewards[key] = _reward_arrays(source, result, len(group.images))
+    return rewards
 
 
 def _call_function(source: RewardSource, group: RatedGroup) -> Values:
@@ -188,36 +168,28 @@ def _reward_arrays(source: RewardSource, result: Mapping[str, Any], num_images: 
     return {name: np.array(result.get(name, missing), np.float64) for name in source.weights}
 
 
-def _request_body(group: RatedGroup) -> dict[str, Any]:
-    """Build the JSON body of a reward request, with the images as base64-encoded JPEGs."""
+def _request(group: RatedGroup) -> Request[dict[str, Any]]:
+    """Build a reward request, with the images as base64-encoded JPEGs."""
     images = [base64.b64encode(encode_jpeg(image)).decode() for image in group.images]
     inputs = [base64.b64encode(encode_jpeg(image)).decode() for image in group.inputs]
-
     body: dict[str, Any] = {"images": images, "prompts": [group.prompt] * len(images)}
     if inputs:
         body["inputs"] = [inputs] * len(images)
-    return body
+
+    def read_rewards(result: Any, _latency_s: float) -> dict[str, Any]:
+        try:
+            lengths = {len(np.array(values, np.float64)) for values in result.values()}
+        except (ValueError, TypeError, AttributeError):
+            lengths = set()
+        if lengths != {len(images)}:
+            raise ValueError("the response is not a number or null for each image and reward")
+        return dict(result)
+
+    return Request("/rewards", body, read_rewards)
 
 
-def _send_requests(
-    source: RewardSource, bodies: Mapping[str, Mapping[str, Any]]
-) -> dict[str, dict[str, list[float | None]] | EndpointError]:
-    """Post all requests concurrently, and return the response or the error for each key."""
-    return send_all(source, bodies, _post, lambda _, result: result)
-
-
-async def _post(client: "AsyncOpenAI", body: Mapping[str, Any]) -> dict[str, list[float | None]]:
-    """Post one reward request, and return the rewards by name.
-
-    Raises EndpointError if it fails, or if a reward does not have exactly one value per image.
-    """
-    text = await checked(client, client.post("/rewards", cast_to=str, body=body))
-    try:
-        result = json.loads(text)
-        lengths = {len(np.array(values, np.float64)) for values in result.values()}
-    except (ValueError, TypeError, AttributeError):
-        lengths = set()
-    if lengths != {len(body["images"])}:
-        message = "the response is not a number or null for each image and reward"
-        raise EndpointError("bad_response", message)
-    return dict(result)
+def _test_request(has_inputs: bool) -> Request[dict[str, Any]]:
+    """Build a request for a grey image, which a working server rates."""
+    grey = np.full((256, 256, 3), 128, np.uint8)
+    white = np.full((256, 256, 3), 255, np.uint8)
+    return _request(RatedGroup([grey], "a grey square", [white] if has_inputs else []))

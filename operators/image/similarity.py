@@ -18,7 +18,7 @@ from nextscale.operators.models.image_features import (
 )
 
 MAX_CHARACTERS = 4_000  # Only this much of a caption is scored, which is about 20 pieces.
-_GENERAL_CAPTION = "an image"  # This caption is true for every image.
+GENERAL_CAPTION = "an image"  # This caption is true for every image.
 
 
 @dataclass(frozen=True)
@@ -108,5 +108,5 @@ class CaptionSimilarity:
 
     @cached_property
     def _general_features(self) -> Features:
-        [features] = require_encoder(self.encoder).encode_prompts([_GENERAL_CAPTION])
+        [features] = require_encoder(self.encoder).encode_prompts([GENERAL_CAPTION])
         return np.asarray(features)

@@ -2,28 +2,29 @@
 
 A caption that came with its sample is called *given*. For each batch, the operator first plans
 which styles each image gets, then sends all questions together, and finally selects each image's
-main caption from the resulting variants.
+main caption from the resulting variants. If all generated variants fail a check, the given caption
+becomes a further variant.
 """
 
-import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
+import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import images_of
-from nextscale.infra.networks.hub import without_revision
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import CAPTIONS, CHOICES
 from nextscale.operators.columns import append_rows
+from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.operators.vlm.answers import (
     Failure,
     answer_questions,
     corrected_captions,
     failure,
-    prepare_model,
+    prepare_models,
     to_variant,
 )
 from nextscale.operators.vlm.caption_style import (
@@ -35,20 +36,15 @@ from nextscale.operators.vlm.caption_style import (
     draw_styles,
     fill_styles,
 )
-from nextscale.operators.vlm.chat_completions import is_transient
+from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.operators.vlm.request import Question, RequestParameters
-
-SPEED_SETTINGS = frozenset(
-    "tensor_parallel_size pipeline_parallel_size data_parallel_size gpu_memory_utilization "
-    "max_num_seqs max_num_batched_tokens enable_prefix_caching enable_chunked_prefill "
-    "cpu_offload_gb distributed_executor_backend download_dir load_format enforce_eager "
-    "disable_log_stats".split()
-)
-"""Settings of vLLM that do not change its answers."""
+from nextscale.operators.vlm.text_match import MISMATCH, measure_matches
 
 _GIVEN_STYLE = Style(name=GIVEN)
 _NO_CAPTION = {"engine": "none", "checks": []}
 
+Variant = dict[str, Any]
+"""A checked caption, with the fields of `CAPTION_VARIANT`."""
 Plan = list[tuple[FilledStyle, Question | None]]
 """The styles of a row with their questions. A given caption has no question."""
 
@@ -61,6 +57,9 @@ class Caption(RequestParameters):
     ``text`` is the first that passes its checks, or else the first. ``engine`` states where it
     comes from: `given`, the engine of a model, or `none` for an image that is kept without one.
 
+    A generated caption is compared with its image by ``caption_encoder``. If it fails a check and
+    the given caption passes them all, ``text`` is the given one, and ``variants`` has both.
+
     Row errors have the stage ``caption``. Their type is no_caption, missing_variable (a variable of
     the prompt has no value), no_image, not_answered, or the type of an `EndpointError`.
     Raises ConfigError for invalid parameters.
@@ -69,12 +68,11 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 8
-    not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
+    version: ClassVar[int] = 9
 
     # Where captions come from. `given` uses the caption that came with the sample. `openai` asks an
-    # OpenAI-compatible endpoint. `transformers` runs the model in the workers. `vllm` runs vLLM in
-    # the cluster first, and then reads its stored answers.
+    # OpenAI-compatible endpoint. `transformers` runs the model in the workers. `vllm` starts vLLM
+    # on the cluster's GPUs.
     engine: Literal["given", "openai", "transformers", "vllm"] = "given"
     # Whether the model only describes images whose given caption is missing or fails a check.
     keep_given: bool = False
@@ -86,51 +84,16 @@ class Caption(RequestParameters):
     styles: tuple[Style, ...] = ()
     per_image: int = 1  # Number of styles that each image draws, by their weights.
     style_seed: int = 0  # Seed for drawing the styles.
-    engine_kwargs: dict[str, Any] = field(default_factory=dict)  # Engine arguments for vLLM.
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_range(self, ("per_image",), 1)
         if self.styles and self.engine == "given":
             raise ConfigError("`styles` need the engine openai, transformers or vllm")
-        if self.engine_kwargs and self.engine != "vllm":
-            raise ConfigError("`engine_kwargs` need the engine vllm")
-        if self.engine == "vllm" and len(self._revisions) > 1:
-            raise ConfigError(
-                f"the model has the revisions {' and '.join(self._revisions)}: set only one of "
-                "`model: NAME@REVISION`, `revision` and `engine_kwargs.revision`"
-            )
         check_styles(self.styles, self.per_image)
+        if self.styles and all(style.is_given for style in self.styles):
+            raise ConfigError("`styles` only has the style given: add one, or use `engine: given`")
         self.check_model()
-
-    @property
-    def _revisions(self) -> list[str]:
-        """The model's revisions from all settings that can name one."""
-        in_name = self.model.removeprefix(without_revision(self.model)).removeprefix("@")
-        revisions = (in_name, self.revision, self.engine_kwargs.get("revision"))
-        return [str(revision) for revision in revisions if revision]
-
-    @property
-    def vllm_arguments(self) -> dict[str, Any]:
-        """The engine arguments for vLLM, including the model's revision."""
-        if self.engine == "vllm" and self._revisions:
-            return self.engine_kwargs | {"revision": self._revisions[0]}
-        return self.engine_kwargs
-
-    @property
-    def identity(self) -> str:
-        """The version of a local model, or the settings of vLLM that change its answers."""
-        if self.engine == "transformers":
-            return self.checkpoint.identity
-        settings = {
-            name: value for name, value in self.vllm_arguments.items() if name not in SPEED_SETTINGS
-        }
-        return json.dumps(settings, sort_keys=True)
-
-    @property
-    def _engine_settings(self) -> tuple[str, ...]:
-        """Settings that change the answers but are not in the request, including vLLM's."""
-        return ("vllm", self.identity) if self.engine == "vllm" else super()._engine_settings
 
     @property
     def all_styles(self) -> tuple[Style, ...]:
@@ -142,7 +105,7 @@ class Caption(RequestParameters):
     @property
     def _value_columns(self) -> tuple[str, ...]:
         """The columns that are needed to fill the prompts and to draw the styles."""
-        styles = (*self.all_styles, _GIVEN_STYLE) if self.keep_given else self.all_styles
+        styles = (*self.all_styles, _GIVEN_STYLE)
         columns: list[str] = []
         for style in styles:
             columns.extend(style.reads)
@@ -151,13 +114,19 @@ class Caption(RequestParameters):
         return tuple(dict.fromkeys(columns))
 
     @property
+    def encoder(self) -> ImageFeatures | None:
+        """The encoder whose features this operator reads, so that stored embeddings are used."""
+        return self.match_encoder
+
+    @property
     def reads(self) -> tuple[str, ...]:
         """Columns that this engine needs."""
         image = () if self.engine == "given" else ("image",)
-        return (*image, *self._value_columns)
+        features = (self.encoder.column,) if self.encoder else ()
+        return (*image, *features, *self._value_columns)
 
     def prepare(self) -> None:
-        prepare_model(self)
+        prepare_models(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Request the planned captions for all rows, and append each row's best caption.
@@ -169,17 +138,25 @@ class Caption(RequestParameters):
         plans = self._plan(batch, errors)  # This also adds failures to `errors`.
         answers = answer_questions(self, batch, _list_questions(plans))
 
-        styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
-        rows = [corrected or {} for corrected in corrected_captions(batch)]
+        variants_by_row: dict[int, list[Variant]] = {row: [] for row in plans}
+        generated: list[tuple[int, Variant]] = []
         for row, plan in plans.items():
-            if not plan:
-                rows[row] = _NO_CAPTION
-                continue
-
-            variants = []
             for filled, question in plan:
                 answer = answers[row, question.key] if question else None
-                variants.append(to_variant(filled, answer, self.language))
+                variant = to_variant(filled, answer, self.language)
+                variants_by_row[row].append(variant)
+                if question:
+                    generated.append((row, variant))
+        self._compare_with_images(batch, generated)
+        if generated:
+            self._fall_back_to_given(batch, variants_by_row)
+
+        styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
+        rows = [corrected or {} for corrected in corrected_captions(batch)]
+        for row, variants in variants_by_row.items():
+            if not variants:
+                rows[row] = _NO_CAPTION
+                continue
 
             selected = _select_variant(variants)
             errors[row] = selected["error"]
@@ -192,10 +169,47 @@ class Caption(RequestParameters):
                 rows[row]["variants"] = variants
         return append_rows(batch, self.writes, rows, errors)
 
-    def questions(self, batch: pa.Table) -> list[tuple[int, str, Question]]:
-        """Return (row index, key, question) for each request that a batch needs, without asking."""
-        plans = self._plan(batch, batch["error"].to_pylist())
-        return [(row, question.key, question) for row, question in _list_questions(plans)]
+    def questions(self, batch: pa.Table) -> list[tuple[int, Question]]:
+        return _list_questions(self._plan(batch, batch["error"].to_pylist()))
+
+    def example_questions(self, image: Pixels) -> list[Question]:
+        styles = [style for style in self.all_styles if not style.is_given]
+        return [self.request_text(style.fill_example(), (image,)) for style in styles]
+
+    def _compare_with_images(self, batch: pa.Table, variants: list[tuple[int, Variant]]) -> None:
+        """Add the check `mismatch` to the captions that do not fit the image of their row."""
+        if self.encoder is None or self.min_match is None:
+            return
+        features = features_of(batch, self.encoder)
+        passed = [(row, variant) for row, variant in variants if variant["checks"] == []]
+        texts = [variant["text"] for _, variant in passed]
+        images = [np.asarray(features[row]) for row, _ in passed]
+        matches = measure_matches(self.encoder, texts, images)
+        for (_, variant), match in zip(passed, matches, strict=True):
+            if match < self.min_match:
+                variant["checks"] = [MISMATCH]
+
+    def _fall_back_to_given(
+        self, batch: pa.Table, variants_by_row: dict[int, list[Variant]]
+    ) -> None:
+        """Append the usable given captions to the rows in which every caption fails a check."""
+        values = self._read_values(batch)
+        given: list[tuple[int, Variant]] = []
+        for row, variants in variants_by_row.items():
+            if variants and all(variant["checks"] for variant in variants):
+                for filled, _ in self._usable_given(values[row]):
+                    given.append((row, to_variant(filled, answer=None, language=self.language)))
+        self._compare_with_images(batch, given)
+        for row, variant in given:
+            if not variant["checks"]:
+                variants_by_row[row].append(variant)
+
+    def _read_values(self, batch: pa.Table) -> list[dict[str, Any]]:
+        """Return each row's values for the prompts, and its given captions if the batch has any."""
+        # `CHOICES` lists a sample's alternative captions.
+        columns = [name for name in (*self._value_columns, CHOICES) if name in batch.column_names]
+        rows: list[dict[str, Any]] = batch.select([*columns, "error"]).to_pylist()
+        return rows
 
     def _plan(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, Plan]:
         """Decide which captions each row gets, and return {row index: [(style, question), ...]}.
@@ -206,10 +220,7 @@ class Caption(RequestParameters):
         is kept without a caption gets an empty plan, and a row with a corrected caption gets none.
         """
         plans: dict[int, Plan] = {}
-        columns = list(self._value_columns)
-        if CHOICES in batch.column_names:  # This column lists a sample's alternative captions.
-            columns.append(CHOICES)
-        rows = batch.select(columns).to_pylist()
+        rows = self._read_values(batch)
         images = [None] * len(batch) if self.engine == "given" else images_of(batch)
         corrected = corrected_captions(batch)
 
@@ -246,7 +257,7 @@ class Caption(RequestParameters):
                 for filled in filled_styles:
                     question = None
                     if not filled.style.is_given:
-                        question = self.question(filled.style, filled.text, (image,))
+                        question = self.request_text(filled, (image,))
                     plans[row].append((filled, question))
         return plans
 
@@ -287,7 +298,7 @@ def _list_questions(plans: dict[int, Plan]) -> list[tuple[int, Question]]:
     return questions
 
 
-def _select_variant(variants: list[dict[str, Any]]) -> dict[str, Any]:
+def _select_variant(variants: list[Variant]) -> Variant:
     """Select an image's main caption: the first that passes its checks, or else the first answer.
 
     If a variant that could have won failed transiently, it is returned instead. Its error fails the

@@ -1,14 +1,16 @@
 """Fast checks of a caption. A failed check does not reject the sample; a rule can.
 
-empty       white space only; no other check runs
+empty       white space only; no other check but `truncated` runs
 too_short   fewer characters than the style allows (default 12); Chinese, Japanese and Korean
             characters count twice
 too_long    more characters than the style allows (default 4,000)
 truncated   the answer was cut at ``max_tokens``
-refusal     starts like a model that refuses to answer, in one of nine languages
+refusal     starts like a model that refuses to answer, in one of nine languages, or says that
+            it has got no image
+talk        addresses the user where `cleaning` cannot remove it
 repeated    fewer than half of the word triples are distinct (from 12 words on), or one
             character is repeated 20 times, or the engine has stopped a loop
-markup      HTML tags, Markdown fences or headings, or control characters
+markup      HTML tags, Markdown that `cleaning` cannot remove, or control characters
 file_name   is a URL, or ends like the name of an image file
 encoded     is encoded like a URL: `Our+cat+at+the+caf%C3%A9`
 structured  is a given list or JSON object that was stored as a text: `["a cat", "a pet"]`
@@ -17,6 +19,7 @@ echo        repeats eight consecutive words of the prompt
 paraphrase  takes at least 85% of its content words, and at least three, from the prompt
 language    py3langid is at least 80% sure that it is not in the expected language
 value_cut   a value in the prompt was too long (set by `caption_style`)
+mismatch    does not fit its images (see `text_match`)
 
 A given caption may be a trigger word, a list of tags or the text of a sign. By default, it is only
 `too_short` without any letter or digit. It is only a `refusal` if it declines a task, and `markup`
@@ -29,6 +32,7 @@ from functools import lru_cache
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.text.language import load_identifier
+from nextscale.operators.vlm.cleaning import find_talk
 
 MIN_CHARACTERS = 12
 MAX_CHARACTERS = 4_000
@@ -52,6 +56,12 @@ _REFUSAL = re.compile(
     r"|申し訳(ありません|ございません)|죄송(합니다|하지만))",
     re.IGNORECASE,
 )
+_NO_IMAGE = re.compile(
+    r"\bno (image|picture|photo|frame|visual input)s? (is |are |was |were |has been )?"
+    r"(attached|provided|uploaded|included|came)"
+    r"|\bI (do not|don['’]t|cannot|can['’]t) (see|view|access) (an|any|the) (image|picture|photo)",
+    re.IGNORECASE,
+)
 # A given caption may also have been written by a model, but a mere apology is not a refusal there.
 _GIVEN_REFUSAL = re.compile(
     r"(.{0,20}sorry\W+(but )?)?i(['’]?m unable to| am unable to| can['’]?t| cannot) "
@@ -73,7 +83,8 @@ _STRUCTURED = re.compile(
 )
 _CONTROL = r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]"
 _MARKUP = re.compile(
-    rf"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{{1,6}} |{_CONTROL}", re.IGNORECASE | re.MULTILINE
+    rf"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{{1,6}} |\*\*\w|^\|.*\|$|\]\(http|{_CONTROL}",
+    re.IGNORECASE | re.MULTILINE,
 )
 # Unlike `<sks>` and `<o>_<o>`, HTML has an end tag, an attribute or a common element.
 _GIVEN_MARKUP = re.compile(
@@ -104,7 +115,7 @@ def failed_checks(
     """
     text = text.strip()
     if not text:
-        return ["empty"]
+        return ["truncated", "empty"] if finish_reason == "length" else ["empty"]
 
     if min_characters is not None:
         is_short = _is_shorter(text, min_characters)
@@ -112,14 +123,19 @@ def failed_checks(
         is_short = not any(character.isalnum() for character in text)
     else:
         is_short = _is_shorter(text, MIN_CHARACTERS)
-    refusal_pattern = _GIVEN_REFUSAL if is_given else _REFUSAL
+    is_refusal = (
+        _GIVEN_REFUSAL.match(text) if is_given else _REFUSAL.match(text) or _NO_IMAGE.search(text)
+    )
     markup_pattern = _GIVEN_MARKUP if is_given else _MARKUP
 
     results = {
         "too_short": is_short,
         "too_long": len(text) > max_characters,
-        "truncated": finish_reason == "length",
-        "refusal": refusal_pattern.match(text) is not None,
+        "truncated": finish_reason in ("length", "content_filter"),
+        "refusal": bool(is_refusal),
+        "talk": not is_given
+        and not is_refusal
+        and find_talk(text[:_MAX_COMPARED_CHARACTERS]) is not None,
         "repeated": finish_reason == "loop" or _is_repeated(text),
         "markup": markup_pattern.search(text) is not None,
         "file_name": _FILE_NAME.fullmatch(text) is not None,

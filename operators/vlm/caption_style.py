@@ -59,6 +59,10 @@ class Style:
         """Columns with the values that this style needs."""
         return ("caption",) if self.is_given else columns_of(self.prompt)
 
+    def fill_example(self) -> "FilledStyle":
+        """Return the style without the values of any sample, for the trial of a server."""
+        return FilledStyle(self, without_variables(self.prompt))
+
 
 def check_styles(styles: Sequence[Style], per_image: int) -> None:
     """Raise ConfigError unless names are unique and ``per_image`` styles can be drawn."""

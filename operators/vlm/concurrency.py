@@ -1,67 +1,48 @@
-"""Adapt the number of concurrent requests to what a server can answer in time.
+"""Adapt the number of simultaneous requests to a server's throughput.
 
-A server that handles one request at a time queues the others. If they time out and are resent, it
-never catches up, because `transformers serve` 5.27 also completes abandoned requests. The limit
-therefore grows by one after a fast answer, and is halved after a slow one.
+By Little's law, a request takes T seconds if as many are open as the server answers in T seconds
+(J. Little, "A proof for the queuing formula: L = λW", 1961). The limit is therefore the number of
+recent answers. It grows exponentially while the server has free slots, and then keeps a queue whose
+waiting time is far below the timeout. Single latencies, which vary with the length of an answer,
+are not needed.
 """
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections import deque
 
-FAST = 1 / 3  # An answer is fast below this fraction of the timeout.
-SLOW = 2 / 3  # An answer is slow above this fraction of the timeout.
-_MAX_SLOWDOWN = 1.5  # An answer is also fast below this multiple of the lowest latency.
-
-# The state is kept per address for the whole process, so that the next batch continues with it.
-_limits: dict[str, int] = {}
-_fastest_s: dict[str, float] = {}  # The lowest latency, or 0 once the server was overloaded.
+TARGET_FRACTION = 0.1  # T is this fraction of the timeout.
+# For a slower server, T is this multiple of its latency without a queue, or else it could not grow.
+MAX_SLOWDOWN = 1.5
+REFUSAL_WEIGHT = (
+    4  # A refusal cancels this many answers, so at most every fifth request is refused.
+)
 
 
 class AdaptiveLimit:
-    """A limit on concurrent requests that starts at 1, and adapts to the server's latency.
+    """The recent answers of one server. All times are seconds of a monotonic clock."""
 
-    An answer that takes long still counts as fast if it is hardly slower than the fastest one.
-    """
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._unqueued_s = 0.0  # The latency of the last request that was sent alone.
+        self._answered_s: deque[float] = deque()
+        self._refused_s: deque[float] = deque()
+        self.has_answered = False
 
-    def __init__(self, address: str, maximum: int, timeout_s: float) -> None:
-        self.address = address
-        self.maximum = maximum
-        self.timeout_s = timeout_s
-        self._num_running = 0
-        self._changed = asyncio.Condition()
+    def add_answer(self, sent_s: float, now_s: float, *, was_alone: bool) -> None:
+        """Count an answer. ``was_alone`` means that no other request was open when it was sent."""
+        self.has_answered = True
+        self._answered_s.append(now_s)
+        if was_alone:
+            self._unqueued_s = now_s - sent_s
 
-    @property
-    def limit(self) -> int:
-        """The number of requests that may currently run at the same time."""
-        return min(_limits.get(self.address, 1), self.maximum)
+    def add_refusal(self, now_s: float) -> None:
+        """Count a request that the server has refused because it is busy."""
+        self._refused_s.append(now_s)
 
-    @asynccontextmanager
-    async def slot(self) -> AsyncIterator[None]:
-        """Wait until another request may be sent."""
-        async with self._changed:
-            await self._changed.wait_for(lambda: self._num_running < self.limit)
-            self._num_running += 1
-        try:
-            yield
-        finally:
-            async with self._changed:
-                self._num_running -= 1
-                self._changed.notify(max(self.limit - self._num_running, 0))
-
-    def observe(self, latency_s: float, *, is_overloaded: bool = False) -> None:
-        """Raise the concurrency limit by one after a fast request, or halve it after a slow one.
-
-        Args:
-            latency_s: The duration of the finished request, including its retries.
-            is_overloaded: Whether the request timed out, or the server refused it as busy.
-        """
-        # A request is fast if it is far below the timeout, or hardly slower than the fastest one.
-        fastest_s = min(_fastest_s.get(self.address, latency_s), latency_s)
-        _fastest_s[self.address] = fastest_s
-
-        if is_overloaded or latency_s > SLOW * self.timeout_s:
-            _limits[self.address] = max(self.limit // 2, 1)
-            _fastest_s[self.address] = 0.0  # From now on, only the timeout defines what is fast.
-        elif latency_s < max(FAST * self.timeout_s, _MAX_SLOWDOWN * fastest_s):
-            _limits[self.address] = self.limit + 1
+    def compute(self, now_s: float) -> int:
+        """Return the number of requests that may be open now, which is at least 1."""
+        target_s = max(TARGET_FRACTION * self._timeout_s, MAX_SLOWDOWN * self._unqueued_s)
+        target_s = min(target_s, self._timeout_s / 2)
+        for times_s in (self._answered_s, self._refused_s):
+            while times_s and times_s[0] < now_s - target_s:
+                times_s.popleft()
+        return max(1, len(self._answered_s) - REFUSAL_WEIGHT * len(self._refused_s))

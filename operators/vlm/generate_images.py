@@ -3,15 +3,16 @@
 import base64
 import binascii
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar
 
 import pyarrow as pa
 
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.columns import append_results
-from nextscale.operators.vlm.chat_completions import Endpoint, EndpointError, checked, send_all
+from nextscale.operators.vlm.client import Client, Request
+from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
+from nextscale.operators.vlm.trial import require_answer
 from nextscale.operators.web.download_images import (
     LOCATION,
     DownloadImages,
@@ -20,8 +21,7 @@ from nextscale.operators.web.download_images import (
     write_images,
 )
 
-if TYPE_CHECKING:
-    from openai import AsyncOpenAI
+TEST_PROMPT = "A white disc on a blue ground."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,8 +39,9 @@ class GenerateImages(Endpoint):
     sends_requests: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace")
 
-    # URL of the endpoint without `/images/generations`, such as `http://localhost:8000/v1`.
-    base_url: str = field()
+    # URL of the endpoint without `/images/generations`, such as `http://localhost:8000/v1`, or a
+    # list of the URLs of several servers with the same model.
+    base_url: str | tuple[str, ...] = field()
     model: str = field()  # Name of the text-to-image model on the server.
     size: str = "1024x1024"  # Image width and height in pixels, in the endpoint's notation.
     # Further fields of the request, such as ``quality: high`` or ``seed: 0``.
@@ -59,23 +60,29 @@ class GenerateImages(Endpoint):
             if previous[row].get("downloads") and previous[row]["caption"] == caption:
                 [stored_images[row]] = previous[row]["downloads"]
             elif (caption or "").strip():
-                requests[str(row)] = {"prompt": caption, "model": self.model, "size": self.size}
+                requests[row] = self._request(caption)
             else:
                 errors[row] = _failure("no_caption", "the row has no text from which to generate")
 
         started_s = time.time()
         images: dict[int, bytes] = {}
-        responses = send_all(self, requests, self._generate, store=lambda _, data: data)
-        for key, result in responses.items():
-            if isinstance(result, EndpointError):
-                errors[int(key)] = _failure(result.type, result.message)
-            else:
-                images[int(key)] = result
+        with Client(self, probe=self._request(TEST_PROMPT)) as client:
+            futures = {row: client.submit(request) for row, request in requests.items()}
+            for row, future in futures.items():
+                result = future.result()
+                if isinstance(result, EndpointError):
+                    errors[row] = _failure(result.type, result.message)
+                else:
+                    images[row] = result
         USED["generated_images"] += len(images)
 
         # The column `downloads` records each image's location, as it does for downloaded images.
         locations = write_images(self.workspace, images.values()) if images else []
-        provenance = {"status": "ok", "unix_s": started_s, "url": f"{self.base_url} {self.model}"}
+        provenance = {
+            "status": "ok",
+            "unix_s": started_s,
+            "url": f"{self.addresses[0]} {self.model}",
+        }
         for row, location in zip(images, locations, strict=True):
             stored_images[row] = location | provenance
         results = [
@@ -84,19 +91,27 @@ class GenerateImages(Endpoint):
         batch = move_samples(batch, stored_images)
         return append_results(batch, self.writes, {"downloads": results}, errors)
 
-    async def _generate(self, client: "AsyncOpenAI", request: Mapping[str, Any]) -> bytes:
-        """Return the encoded image for a request. Raises EndpointError."""
-        create = client.images.with_raw_response.generate
-        response = await checked(client, create(**request, extra_body=self.options))
-        try:
-            body = response.http_response.json()
-            return base64.b64decode(body["data"][0]["b64_json"])
-        except (ValueError, LookupError, TypeError, binascii.Error):
-            raise EndpointError(
-                "bad_response",
-                "the response contains no image in base64. Some endpoints need "
-                "`options: {response_format: b64_json}`",
-            ) from None
+    def try_servers(self, *, is_other_node: bool = False) -> None:
+        """Generate one image on each server. Raises ConfigError with a fix if that fails."""
+        request = self._request(TEST_PROMPT)
+        for url in self.addresses:
+            at_url = replace(self, base_url=url)
+            require_answer(at_url, request, self.model, is_other_node=is_other_node)
+
+    def _request(self, prompt: str) -> Request[bytes]:
+        body = {"prompt": prompt, "model": self.model, "size": self.size, **self.options}
+        return Request("/images/generations", body, _read_image)
+
+
+def _read_image(body: Any, _latency_s: float) -> bytes:
+    """Return the encoded image in a response. Raises ValueError if it has none."""
+    try:
+        return base64.b64decode(body["data"][0]["b64_json"])
+    except (LookupError, TypeError, binascii.Error):
+        raise ValueError(
+            "the response contains no image in base64 (some endpoints need "
+            "`options: {response_format: b64_json}`)"
+        ) from None
 
 
 def _failure(type_: str, message: str) -> dict[str, str]:

@@ -9,6 +9,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from string import ascii_uppercase
 from typing import Any, ClassVar, Literal
@@ -20,11 +21,14 @@ from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struc
 from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
-from nextscale.operators.vlm.answers import Failure, answer_questions, clean_answer, prepare_model
+from nextscale.operators.vlm.answers import Failure, answer_questions, prepare_models
+from nextscale.operators.vlm.asker import UNREADABLE
 from nextscale.operators.vlm.caption_style import FilledStyle, MissingValueError, Style, fill_styles
+from nextscale.operators.vlm.cleaning import clean_answer, clean_description
 from nextscale.operators.vlm.prompt import columns_of
 from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import Answer
+from nextscale.operators.vlm.text_match import MISMATCH, encode_images, measure_matches
 
 _SCORE = re.compile(r"^(?P<name>[A-Za-z_]\w*) \((?P<worst>\d+) to (?P<best>\d+)\): ", re.MULTILINE)
 _TEXT = re.compile(r"^([A-Za-z_]\w*) \((text|[^()\n]+ \| [^()\n]+)\): ", re.MULTILINE)
@@ -42,13 +46,16 @@ class Judge(RequestParameters):
 
     Rows fail with the same error types as in `Caption`, or with ``unreadable_answer`` if the answer
     is not JSON or a score is missing or out of range. Such answers are not stored, so that
-    ``nextscale workspace retry`` asks again. Raises ConfigError for invalid parameters.
+    ``nextscale workspace retry`` asks again. A free text is compared with the images by
+    ``caption_encoder``, and its row fails with ``mismatch`` if it fits none of them. Raises
+    ConfigError for invalid parameters.
     """
 
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
-    # Where the judge runs: at an OpenAI-compatible endpoint, or with `transformers` in the workers.
-    engine: Literal["openai", "transformers"] = "openai"
+    # Where the judge runs: at an OpenAI-compatible endpoint, with `transformers` in the workers, or
+    # with `vllm` on the cluster's GPUs.
+    engine: Literal["openai", "transformers", "vllm"] = "openai"
     # Name of the model on the server, or its hub id or folder for the engine `transformers`.
     model: PathOrName = field()
     # The rubric, as a text, the path of a .txt file, or the name of a bundled prompt. A line such
@@ -111,15 +118,33 @@ class Judge(RequestParameters):
             columns.append(column(name, pa.string(), "", f"text by {self.model}"))
         return make_schema(*columns)
 
+    @property
+    def compares_texts(self) -> bool:
+        return super().compares_texts and bool(self._free_texts)
+
+    @property
+    def _free_texts(self) -> list[str]:
+        """The names of the text columns that have no choices."""
+        return [name for name, choices in self.texts.items() if not choices]
+
+    def questions(self, batch: pa.Table) -> list[tuple[int, Question]]:
+        questions = self._questions(batch, batch["error"].to_pylist())
+        return [(row, question) for (row, _), question in questions.items()]
+
+    def example_questions(self, image: Pixels) -> list[Question]:
+        images = (image,) * len(self.images)
+        styles = self._styles.items()
+        return [self._question(name, style.fill_example(), images) for name, style in styles]
+
     def prepare(self) -> None:
-        prepare_model(self)
+        prepare_models(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Ask the model about each row, and append its scores. Any bad answer fails its row."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         questions = self._questions(batch, errors)
         asked = [(row, question) for (row, _), question in questions.items()]
-        answers = answer_questions(self, batch, asked, self._is_readable)
+        answers = answer_questions(self, batch, asked)
 
         rows: list[dict[str, Any]] = [{} for _ in errors]
         for (row, name), question in questions.items():
@@ -128,12 +153,40 @@ class Judge(RequestParameters):
                 try:
                     rows[row] |= self._read(name, answer.text)
                 except ValueError as error:
-                    errors[row] = _failure("unreadable_answer", f"{error}: {answer.text[:200]}")
+                    errors[row] = _failure(UNREADABLE, f"{error}: {answer.text[:200]}")
             else:
                 errors[row] = _failure(answer["type"], answer["message"])
 
+        images = {row: question.images for row, question in asked if errors[row] is None}
+        self._compare_with_images(rows, images, errors)
         rows = [{} if error else row for row, error in zip(rows, errors, strict=True)]
         return append_rows(batch, self.writes, rows, errors)
+
+    def _compare_with_images(
+        self,
+        rows: Sequence[Mapping[str, Any]],
+        images: Mapping[int, tuple[Pixels, ...]],
+        errors: list[Failure | None],
+    ) -> None:
+        """Add an error to ``errors`` for each row with a free text that fits none of its images."""
+        if self.match_encoder is None or self.min_match is None:
+            return
+        features = encode_images(self.match_encoder, list(images.values()))
+        for name in self._free_texts:
+            texts = [rows[row][name] for row in images]
+            matches = measure_matches(self.match_encoder, texts, features)
+            for row, text, match in zip(images, texts, matches, strict=True):
+                if match < self.min_match:
+                    errors[row] = _failure(MISMATCH, f"`{name}` does not fit: {text[:200]}")
+
+    @property
+    def _styles(self) -> dict[str, Style]:
+        """The prompt template of each question, by its rubric column or `_WHOLE_RUBRIC`."""
+        names = [*self.scales, *self.texts] if self._asks_separately else [_WHOLE_RUBRIC]
+        return {
+            name: Style(name="", prompt=self._prompt_of(name), max_tokens=self.max_tokens)
+            for name in names
+        }
 
     @property
     def _asks_separately(self) -> bool:
@@ -169,7 +222,7 @@ class Judge(RequestParameters):
 
         options = self._options(name)
         if not options:
-            free_text = clean_answer(text)
+            free_text = clean_description(text)
             if not free_text:
                 raise ValueError(f"`{name}` is not a text")
             return {name: free_text}
@@ -223,18 +276,16 @@ class Judge(RequestParameters):
                 raise ValueError(f"`{name}` is not a text")
             if choices and text.strip() not in choices:
                 raise ValueError(f"`{name}` is not one of {', '.join(choices)}")
-            scores[name] = text.strip()
+            scores[name] = text.strip() if choices else clean_description(text)
         return scores
 
-    def _is_readable(self, answer: Answer) -> bool:
-        """Return whether to store an answer. Invalid JSON is not stored, so a retry asks again."""
-        if self._asks_separately:
-            return True
+    def _check(self, name: str, answer: Answer) -> list[str]:
+        """Return the checks that the answer about a rubric column or `_WHOLE_RUBRIC` fails."""
         try:
-            self.read_scores(answer.text)
+            self._read(name, answer.text)
         except ValueError:
-            return False
-        return True
+            return [UNREADABLE]
+        return []
 
     def _questions(
         self, batch: pa.Table, errors: list[Failure | None]
@@ -243,12 +294,7 @@ class Judge(RequestParameters):
 
         A row that lacks an image or a value for the prompt gets an entry in ``errors`` instead.
         """
-        names = [*self.scales, *self.texts] if self._asks_separately else [_WHOLE_RUBRIC]
-        # A `Style` is a prompt template, which is filled with the values of each row.
-        styles = [
-            Style(name="", prompt=self._prompt_of(name), max_tokens=self.max_tokens)
-            for name in names
-        ]
+        styles = self._styles
         image_columns = [_images_of(batch[name]) for name in self.images]
         prompt_values = batch.select(list(columns_of(self.prompt))).to_pylist()
 
@@ -267,12 +313,12 @@ class Judge(RequestParameters):
             try:
                 # Given several styles, `fill_styles` would skip one that lacks a value. Given a
                 # single style, it raises an error.
-                for style in styles:
+                for style in styles.values():
                     prompts += fill_styles((style,), row_values, self.max_value_characters)
             except MissingValueError as error:
                 errors[row] = _failure(error.type, str(error))
                 continue
-            for name, prompt in zip(names, prompts, strict=True):
+            for name, prompt in zip(styles, prompts, strict=True):
                 questions[row, name] = self._question(name, prompt, images)
         return questions
 
@@ -296,9 +342,11 @@ class Judge(RequestParameters):
         # Options are the allowed one-token answers: letters from "A", or digits. Free text and the
         # JSON answer to the whole rubric have none.
         options = self._options(name)
+        check = partial(self._check, name)
         if not options:
             instruction = self._format if name == _WHOLE_RUBRIC else "Answer with the text alone."
-            return self.question(prompt.style, f"{prompt.text}\n\n{instruction}", images)
+            question = self.question(prompt.style, f"{prompt.text}\n\n{instruction}", images)
+            return replace(question, check=check)
 
         if "A" in options:
             listed = "".join(f"{letter}. {value}\n" for letter, value in options.items())
@@ -310,7 +358,7 @@ class Judge(RequestParameters):
         # Allow a few tokens, because the model may start with "Answer: ". OpenAI returns at most 20
         # alternatives per position.
         parameters = {**question.parameters, "max_tokens": 5, "logprobs": True, "top_logprobs": 20}
-        return replace(question, parameters=parameters, choices=tuple(options))
+        return replace(question, parameters=parameters, choices=tuple(options), check=check)
 
     @property
     def _format(self) -> str:

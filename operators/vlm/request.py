@@ -3,24 +3,29 @@
 import base64
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import zip_longest
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
+import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
-from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
+from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, without_revision
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import digest
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.vlm.answer_watch import AnswerWatch
 from nextscale.operators.vlm.caption_checks import check_language
-from nextscale.operators.vlm.caption_style import Style
-from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.vlm.caption_style import FilledStyle, Style
+from nextscale.operators.vlm.cleaning import clean_description
+from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.prompt import read_prompt
+from nextscale.operators.vlm.stored_answers import Answer
 
 SHORT_SIDE = 512
 """Maximum short side of the images in a request, in pixels."""
@@ -29,6 +34,14 @@ JPEG_QUALITY = 90
 # `extra_body` must not override these request fields.
 _RESERVED_FIELDS = {"model", "messages", "max_tokens", "max_new_tokens", "stream", "top_logprobs"}
 _IMAGE_FORMAT = f"jpeg q{JPEG_QUALITY}, short side <= {SHORT_SIDE}"
+
+SPEED_SETTINGS = frozenset(
+    "tensor_parallel_size pipeline_parallel_size data_parallel_size gpu_memory_utilization "
+    "max_num_seqs max_num_batched_tokens enable_prefix_caching enable_chunked_prefill "
+    "cpu_offload_gb distributed_executor_backend download_dir load_format enforce_eager "
+    "disable_log_stats".split()
+)
+"""Settings of vLLM that do not change its answers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +56,10 @@ class RequestParameters(Endpoint):
         "ask",
         "device",
         "batch_rows",
+        "max_unusable",
+        "engine_kwargs",
+        "engines",
+        "accelerator_type",
     )
     engine: str = "openai"  # How the model is run. Each operator defines its own choices.
     # Name of the model on the server, or its hub id or folder for the engine `transformers`.
@@ -71,11 +88,24 @@ class RequestParameters(Endpoint):
     # Device for `transformers`: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
     batch_rows: int = 8  # Maximum number of questions that `transformers` answers at once.
+    # Arguments of `vllm serve` for the engine `vllm`, such as {max_model_len: 8192}.
+    engine_kwargs: dict[str, Any] = field(default_factory=dict, hash=False)
+    engines: int = 1  # Number of vLLM engines. Each has its own copy of the model, on one node.
+    accelerator_type: str | None = None  # The GPU type that vLLM's engines need, as Ray names it.
+    # An image-text encoder that compares each generated text with its images. Default: the recipe's
+    # `encoder`. Without either, the texts are not compared.
+    caption_encoder: ImageFeatures | None = None
+    # A text fails the check `mismatch` unless its cosine with an image exceeds the cosine of the
+    # words "an image" by this much. With null, texts are not compared, as for answers to questions.
+    min_match: float | None = 0.02
+    # The run stops if a larger fraction of at least 50 consecutive answers fails a check.
+    max_unusable: float = 0.9
 
     def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "prompt", read_prompt(self.prompt))
-        check_range(self, ("max_tokens", "max_value_characters", "batch_rows"), 1)
+        check_range(self, ("max_tokens", "max_value_characters", "batch_rows", "engines"), 1)
+        check_range(self, ("max_unusable",), 0, 1)
         check_range(self, ("temperature",), 0)
         if self.language is not None:
             check_language(self.language)
@@ -86,6 +116,43 @@ class RequestParameters(Endpoint):
         reserved = _RESERVED_FIELDS & self.extra_body.keys()
         if reserved:
             raise ConfigError(f"`extra_body` cannot set `{min(reserved)}`: remove it")
+        if self.engine_kwargs and self.engine != "vllm":
+            raise ConfigError("`engine_kwargs` need the engine vllm")
+        if self.engine == "vllm" and len(self._revisions) > 1:
+            raise ConfigError(
+                f"the model has the revisions {' and '.join(self._revisions)}: set only one of "
+                "`model: NAME@REVISION`, `revision` and `engine_kwargs.revision`"
+            )
+        _ = self.gpus_per_engine  # This validates the settings of parallelism.
+
+    def questions(self, batch: pa.Table) -> list[tuple[int, "Question"]]:
+        """Return (row index, question) for each request that a batch needs, without asking."""
+        raise NotImplementedError
+
+    def example_questions(self, image: Pixels) -> list["Question"]:
+        """Return one question of each kind, with as many copies of an image as a row may have."""
+        raise NotImplementedError
+
+    def with_recipe_encoder(self, encoder: ImageFeatures | None) -> Self:
+        """Return the operator with a recipe's encoder, if it compares texts and has no encoder."""
+        if self.caption_encoder or not self.compares_texts:
+            return self
+        return replace(self, caption_encoder=encoder)
+
+    @property
+    def compares_texts(self) -> bool:
+        """Whether a model writes texts that should be compared with their images."""
+        return self.asks_model and self.min_match is not None
+
+    @property
+    def match_encoder(self) -> ImageFeatures | None:
+        """The encoder that compares the texts with their images, or None if nothing is compared."""
+        return self.caption_encoder if self.compares_texts else None
+
+    @cached_property
+    def watch(self) -> AnswerWatch:
+        """The count of the unusable answers that this object has received."""
+        return AnswerWatch(self.max_unusable)
 
     def check_model(self) -> None:
         """Raise ConfigError if a parameter that a model needs is missing."""
@@ -105,22 +172,56 @@ class RequestParameters(Endpoint):
         return self.ask and self.engine == "openai"
 
     @property
+    def asks_server(self) -> bool:
+        """Whether a server gives the missing answers, which may be vLLM inside the cluster."""
+        return self.ask and self.engine in ("openai", "vllm")
+
+    @property
     def runs_model(self) -> bool:
         """Whether the operator runs the model itself if no answer is stored."""
         return self.ask and self.engine == "transformers"
 
     @property
     def needs_device(self) -> bool:
-        return self.runs_model
+        return self.runs_model or self.match_encoder is not None
 
     @property
     def memory_gb(self) -> float:
-        """GB that a local model needs: twice its 16-bit files, because most CPUs run it in fp32."""
-        return 2 * self.checkpoint.size_gb if self.runs_model else 0.0
+        """GB that the models need. Most CPUs run a local model in fp32, at twice its file size."""
+        encoder_gb = self.match_encoder.memory_gb if self.match_encoder else 0.0
+        return encoder_gb + (2 * self.checkpoint.size_gb if self.runs_model else 0.0)
 
     @property
     def packages(self) -> tuple[str, ...]:
+        if self.match_encoder:
+            return self.match_encoder.packages
         return ("torch", "transformers") if self.engine == "transformers" else ()
+
+    @property
+    def _revisions(self) -> list[str]:
+        """The model's revisions from all settings that can name one."""
+        in_name = self.model.removeprefix(without_revision(self.model)).removeprefix("@")
+        revisions = (in_name, self.revision, self.engine_kwargs.get("revision"))
+        return [str(revision) for revision in revisions if revision]
+
+    @property
+    def vllm_arguments(self) -> dict[str, Any]:
+        """The engine arguments for vLLM, including the model's revision."""
+        if self.engine == "vllm" and self._revisions:
+            return self.engine_kwargs | {"revision": self._revisions[0]}
+        return self.engine_kwargs
+
+    @property
+    def gpus_per_engine(self) -> int:
+        """The GPUs of one vLLM engine, or 0 for other engines. Raises ConfigError for bad sizes."""
+        gpus = int(self.engine == "vllm")
+        for kind in ("tensor", "pipeline", "data"):
+            name = f"{kind}_parallel_size"
+            size = self.engine_kwargs.get(name, 1)
+            if not isinstance(size, int) or size < 1:
+                raise ConfigError(f"`engine_kwargs.{name}` is {size!r}: use an integer from 1")
+            gpus *= size
+        return gpus
 
     @cached_property
     def checkpoint(self) -> Checkpoint:
@@ -129,8 +230,15 @@ class RequestParameters(Endpoint):
 
     @property
     def identity(self) -> str:
-        """The commit or the hashes of a local model."""
-        return self.checkpoint.identity if self.engine == "transformers" else ""
+        """The version of a local model, or the settings of vLLM that change its answers."""
+        if self.engine == "transformers":
+            return self.checkpoint.identity
+        if self.engine != "vllm":
+            return ""
+        settings = {
+            name: value for name, value in self.vllm_arguments.items() if name not in SPEED_SETTINGS
+        }
+        return json.dumps(settings, sort_keys=True)
 
     def question(
         self, style: Style, text: str, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
@@ -153,6 +261,20 @@ class RequestParameters(Endpoint):
         parameters |= {**self._request_settings, **self.extra_body}
         return Question(text, images, parameters, labels, self._engine_settings)
 
+    def request_text(
+        self, filled: FilledStyle, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
+    ) -> "Question":
+        """Build a request for a text about images, whose answer gets the checks of a caption."""
+
+        def check(answer: Answer) -> list[str]:
+            text = clean_description(answer.text)
+            return filled.failed_checks(text, answer.finish_reason, self.language)
+
+        question = self.question(filled.style, filled.text, images, labels)
+        return replace(
+            question, check=check, min_match=self.min_match if self.match_encoder else None
+        )
+
     def prompt_hash(self, style: Style) -> str:
         """Return a hash of a style's unfilled prompt and the model settings, for provenance."""
         return self.question(style, style.prompt, images=()).key
@@ -160,6 +282,8 @@ class RequestParameters(Endpoint):
     @property
     def _engine_settings(self) -> tuple[str, ...]:
         """Settings that change the answers but are not in the request, such as local weights."""
+        if self.engine == "vllm":
+            return ("vllm", self.identity)
         if self.engine != "transformers":
             return ()
         return (self.identity, json.dumps(self.processor_options, sort_keys=True))
@@ -184,17 +308,45 @@ class Question:
     # The allowed answers of a multiple-choice question, one character each. If there are any, the
     # answer's text is a JSON list with the token probabilities at its first positions.
     choices: tuple[str, ...] = ()
+    # Returns the checks that an answer fails, apart from the comparison with the images.
+    check: Callable[[Answer], list[str]] = field(default=lambda answer: [], compare=False)
+    min_match: float | None = None  # If this is set, the answer is compared with the images.
+
+    @property
+    def max_tokens(self) -> int:
+        return int(self.parameters["max_tokens"])
 
     @cached_property
     def key(self) -> str:
-        """The hash under which the answer is stored. Raw pixels are hashed to avoid encoding."""
+        """The hash under which the answer is stored."""
+        return self._compute_key(self.max_tokens)
+
+    def find_answer(self, stored: Mapping[str, Answer]) -> Answer | None:
+        """Return the answer among a sample's stored answers, which are given by their keys.
+
+        An answer that has ended by itself is also valid for another limit of tokens that it meets.
+        """
+        if self.key in stored:
+            return stored[self.key]
+        for key, answer in stored.items():
+            is_complete = answer.max_tokens is not None and answer.ends_within(self.max_tokens)
+            if is_complete and key == self._compute_key(answer.max_tokens):
+                return answer
+        return None
+
+    def _compute_key(self, max_tokens: int | None) -> str:
+        body = json.dumps(self._body(urls=()) | {"max_tokens": max_tokens}, sort_keys=True)
+        return digest(body, _IMAGE_FORMAT, *self._image_hashes, *self.engine_settings)
+
+    @cached_property
+    def _image_hashes(self) -> list[str]:
+        """A hash of each image. Raw pixels are hashed, so that a lookup needs no encoding."""
         hashes = []
         for image in self.images:
             hasher = hashlib.blake2b(f"{image.shape}:".encode(), digest_size=16)
             hasher.update(np.ascontiguousarray(image).data)
             hashes.append(hasher.hexdigest())
-        body = json.dumps(self._body(urls=()), sort_keys=True)
-        return digest(body, _IMAGE_FORMAT, *hashes, *self.engine_settings)
+        return hashes
 
     def body(self) -> dict[str, Any]:
         """Return the request body, with the images as JPEGs of at most `SHORT_SIDE` pixels."""

@@ -2,8 +2,8 @@
 
     responses/<table>/<part>/…parquet    sample_id, key of the question, text, tokens, …
 
-Workers write one file per batch. The files of a part are merged when the part is complete. The
-answers for which `nextscale estimate` has paid are in ``responses/<table>/estimate``.
+Workers save new answers every few seconds. A part's files are merged when the part is complete.
+The answers for which `nextscale estimate` has paid are in ``responses/<table>/estimate``.
 
 A sample can move to another part when its source changes. Answers are therefore also looked up in
 the parts that samples have moved from (see `infra.tables.moves`).
@@ -11,18 +11,20 @@ the parts that samples have moved from (see `infra.tables.moves`).
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import digest, make_schema
+from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
 
 ANSWERS = "responses"
 """The folder of all answers in a workspace."""
 ESTIMATE = "estimate"
+_ERROR = "failed request: "
 
 STORED = make_schema(
     ("id", pa.string()),  # The format is "<sample_id>/<key>".
@@ -33,6 +35,7 @@ STORED = make_schema(
     ("finish_reason", pa.string()),
     ("num_prompt_tokens", pa.int32()),
     ("latency_s", pa.float64()),
+    ("max_tokens", pa.int32()),
 )
 
 
@@ -46,6 +49,23 @@ class Answer:
     num_prompt_tokens: int | None = None  # Number of tokens in the request, including its images.
     # Seconds from the request to the complete answer, without failed attempts.
     latency_s: float | None = field(default=None, compare=False)
+    max_tokens: int | None = field(default=None, compare=False)  # The limit of the request.
+
+    @classmethod
+    def from_error(cls, type_: str, message: str) -> "Answer":
+        """Return the error of a request in the form in which answers are passed on."""
+        return cls(message, num_tokens=None, finish_reason=f"{_ERROR}{type_}")
+
+    @property
+    def error_type(self) -> str | None:
+        """The type of the error if this is a result of `from_error`, and otherwise None."""
+        is_error = self.finish_reason is not None and self.finish_reason.startswith(_ERROR)
+        return str(self.finish_reason).removeprefix(_ERROR) if is_error else None
+
+    def ends_within(self, max_tokens: int) -> bool:
+        """Return whether the answer has ended by itself, so that this limit would not change it."""
+        length = self.num_tokens or self.max_tokens
+        return self.finish_reason == "stop" and length is not None and length <= max_tokens
 
 
 @dataclass(frozen=True)
@@ -56,49 +76,48 @@ class StoredAnswers:
     folder: str
     # Read-only folders with more answers: from estimates, and from parts that samples have left.
     other_folders: tuple[str, ...] = ()
+    # A folder with results that only count for the current run, such as failed requests.
+    provisional_folder: str | None = None
 
     @cached_property
     def _known(self) -> list[pa.Table]:
         """All answers in the folders, read on first use. `add` appends new ones to this list."""
         tables = []
-        for folder in (self.folder, *self.other_folders):
+        for folder in filter(None, (self.folder, *self.other_folders, self.provisional_folder)):
             _, rows = StoredAnswers(self.storage, folder).read()
             tables.append(rows)
         return tables
 
-    def find(self, sample_ids: Iterable[str]) -> dict[tuple[str, str], Answer]:
-        """Return the stored answers about these samples, keyed by (sample id, question key)."""
-        answers: dict[tuple[str, str], Answer] = {}
+    def find(self, sample_ids: Iterable[str]) -> dict[str, dict[str, Answer]]:
+        """Return the stored answers about these samples, by sample id and then by question key."""
+        answers: dict[str, dict[str, Answer]] = {}
         value_set = pa.array(sorted(set(sample_ids)), pa.string())
         for rows in self._known:
             is_wanted = pc.is_in(rows["sample_id"], value_set)
             for row in rows.filter(is_wanted).drop_columns("id").to_pylist():
-                sample_id = row.pop("sample_id")
+                of_sample = answers.setdefault(row.pop("sample_id"), {})
                 key = row.pop("key")
-                answers.setdefault((sample_id, key), Answer(**row))
+                of_sample.setdefault(key, Answer(**row))
         return answers
 
-    def add(self, answers: Mapping[tuple[str, str], Answer]) -> None:
-        """Write answers, keyed by (sample id, question key), to a new file in the folder."""
+    def add(self, answers: Mapping[tuple[str, str], Answer]) -> str | None:
+        """Write answers, keyed by (sample id, question key), to a new file, and return its path."""
         if not answers:
-            return
+            return None
 
-        rows = [
-            {"id": f"{sample_id}/{key}", "sample_id": sample_id, "key": key, **asdict(answer)}
-            for (sample_id, key), answer in answers.items()
-        ]
-        table = pa.Table.from_pylist(rows, STORED)
-        name = f"new-{_hash_ids(table)}.parquet"
-        self.storage.write_part(f"{self.folder}/{name}", table, STORED, "id")
+        table = to_table(answers)
+        path = f"{self.folder}/new-{_hash_ids(table)}.parquet"
+        self.storage.write_part(path, table, STORED, "id")
 
         if "_known" in vars(self):  # Only update the cached property if it is already loaded.
             self._known.append(table)
+        return path
 
     def remove(self, ids: pa.ChunkedArray) -> None:
         """Delete the answers with these values of ``id`` from the folder."""
         names, _ = self.read()
         for path in (f"{self.folder}/{name}" for name in names):
-            rows = self.storage.read_table(path, STORED.names)
+            rows = self._read_file(path)
             kept = rows.filter(pc.invert(pc.is_in(rows["id"], ids.combine_chunks())))
             if len(kept) < len(rows):
                 self.storage.write_part(path, kept, STORED, "id")
@@ -108,13 +127,27 @@ class StoredAnswers:
         while True:
             # A part that was divided into slices has a subfolder for each.
             files = self.storage.find(self.folder)
-            paths = [path for path, _, _ in files if path.endswith(".parquet")]
+            paths = [path for path, _, _ in files if path.endswith(PARQUET_SUFFIXES)]
             names = [path.removeprefix(f"{self.folder}/") for path in paths]
             try:
-                tables = [self.storage.read_table(path, STORED.names) for path in paths]
+                tables = [self._read_file(path) for path in paths]
             except FileNotFoundError:  # Another process has merged the files, so list them again.
                 continue
             return names, pa.concat_tables([STORED.empty_table(), *tables])
+
+    def _read_file(self, path: str) -> pa.Table:
+        """Read a file of answers. Columns that an earlier version did not write become null."""
+        tables = [STORED.empty_table(), self.storage.read_table(path)]
+        return pa.concat_tables(tables, promote_options="default").select(STORED.names)
+
+
+def to_table(answers: Mapping[tuple[str, str], Answer]) -> pa.Table:
+    """Convert answers, keyed by (sample id, question key), to rows of `STORED`."""
+    rows = [
+        {"id": f"{sample_id}/{key}", "sample_id": sample_id, "key": key, **vars(answer)}
+        for (sample_id, key), answer in answers.items()
+    ]
+    return pa.Table.from_pylist(rows, STORED)
 
 
 def _hash_ids(answers: pa.Table) -> str:

@@ -1,26 +1,25 @@
 """The texts of a clip: its caption, and what happens between two frames (paper, 5.4)."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import DecodeError, decode, to_struct
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode
 from nextscale.infra.recipe_paths import PathOrName, as_written
-from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, ERROR_TYPE, column, make_schema
+from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, column, make_schema
 from nextscale.operators.columns import KeptFrame, append_rows, kept_frames
-from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.operators.vlm.answers import (
     Failure,
     answer_questions,
     corrected_captions,
     failure,
-    prepare_model,
+    prepare_models,
     to_variant,
 )
 from nextscale.operators.vlm.caption_style import (
@@ -32,6 +31,7 @@ from nextscale.operators.vlm.caption_style import (
 )
 from nextscale.operators.vlm.prompt import columns_of, read_prompt
 from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
+from nextscale.operators.vlm.text_match import MISMATCH, encode_images, measure_matches
 
 TRANSITION = pa.struct(
     [member for member in CAPTION_VARIANT if member.name not in ("style", "weight")]
@@ -61,7 +61,6 @@ class _Plan:
 
     given: Text | None
     caption: _Request | None = None
-    frames: Sequence[KeptFrame] = ()  # The frames with which a generated caption is compared.
     transitions: list[_Request] = field(default_factory=list)
 
     @property
@@ -74,9 +73,11 @@ class Transitions(RequestParameters):
     """Write the caption of a clip, and a text for each pair of consecutive kept frames.
 
     With ``caption_prompt``, the model captions the clips whose given caption is missing or fails a
-    check. It sees the kept frame with the most contrast. If its answer fails a check too, or
-    ``caption_encoder`` finds that it does not fit, the clip stays without a caption. The request
-    for a transition contains both frames and their times in the clip.
+    check. It sees up to ``caption_frames`` of the kept frames. If its answer fails a check too, the
+    clip stays without a caption, and the answer is in ``variants``. The request for a transition
+    contains both frames and their times in the clip. ``caption_encoder`` compares each text with
+    the frames of its request. A transition only needs half of ``min_match``, because it may say no
+    more than "He walks out of view."
 
     ``engine``, ``model`` and ``prompt_hash`` refer to the transitions if there are any, and else to
     the caption. Token counts and latencies are summed over all requests. ``checks`` contains the
@@ -91,37 +92,36 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
 
-    # What writes the texts. `openai` asks an OpenAI-compatible endpoint, and `transformers` runs
-    # the model in the workers. `none` and `given` only use given captions, and `given` also fails
-    # clips that came without a caption.
-    engine: Literal["none", "given", "openai", "transformers"] = "none"
+    # What writes the texts. `openai` asks an OpenAI-compatible endpoint, `transformers` runs the
+    # model in the workers, and `vllm` starts vLLM on the cluster's GPUs. `none` and `given` only
+    # use given captions, and `given` also fails clips that came without a caption.
+    engine: Literal["none", "given", "openai", "transformers", "vllm"] = "none"
     # Whether the model writes transitions. It must accept two images, and small models mostly
     # invent what happens between them.
     between_frames: bool = True
     # Prompt for transitions: a text, the path of a .txt file, or the name of a bundled prompt. It
     # may use the variables {caption} (the given caption), {key}, {source} and {metadata}.
     prompt: PathOrName = "transition.txt"
-    # Prompt for missing captions, such as the bundled caption_clip.txt. Default: none are written.
+    # Prompt for missing captions, such as the bundled describe_clip.txt, or caption_clip.txt for a
+    # small model. Default: none are written.
     caption_prompt: PathOrName = ""
-    max_tokens: int = 120  # Maximum length of each generated text, in tokens.
-    # An image-text encoder that compares each generated caption with the clip's middle and last
-    # frame. Default: captions are not compared.
-    caption_encoder: ImageFeatures | None = None
-    # A caption with a lower mean cosine is dropped. With SigLIP 2 base, this value drops 7 of 10
-    # false captions of a small model, and 2 of 10 true ones.
-    min_caption_similarity: float = 0.13
+    # Maximum number of frames in the request for a caption. With 1, the frame with the most
+    # contrast is used, which suits a small model.
+    caption_frames: int = 8
+    max_tokens: int = 200  # Maximum length of each generated text, in tokens.
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.check_model()
+        check_range(self, ("caption_frames",), 1)
         if self.caption_prompt:
             object.__setattr__(self, "caption_prompt", read_prompt(self.caption_prompt))
         elif self.asks_model and not self.between_frames:
             raise ConfigError(
                 "`between_frames` is false and `caption_prompt` is empty, so the model would write "
-                "nothing: set `caption_prompt` to caption_clip.txt, or `engine` to none"
+                "nothing: set `caption_prompt` to describe_clip.txt, or `engine` to none"
             )
 
     @property
@@ -151,38 +151,35 @@ class Transitions(RequestParameters):
         prompt_columns = columns_of(self.prompt + self.caption_prompt) if self.asks_model else ()
         return tuple(dict.fromkeys(("caption", *prompt_columns)))
 
-    @property
-    def memory_gb(self) -> float:
-        return super().memory_gb + (self.caption_encoder.memory_gb if self.caption_encoder else 0.0)
-
     def prepare(self) -> None:
-        prepare_model(self)
-        if self.caption_encoder:
-            CaptionSimilarity(self.caption_encoder).prepare()
+        prepare_models(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Append each clip's caption, and the model's texts between consecutive frames."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         plans = self._plan(batch, errors)  # This also adds failures to `errors`.
-        questions: list[tuple[int, Question]] = []
-        for row, plan in plans.items():
-            questions.extend((row, request.question) for request in plan.requests)
-        answers = answer_questions(self, batch, questions)
+        answers = answer_questions(self, batch, _list_questions(plans))
 
-        def read_answer(row: int, request: _Request) -> Text:
-            return to_variant(request.filled, answers[row, request.question.key], self.language)
+        texts_by_row: dict[int, list[Text]] = {row: [] for row in plans}
+        answered: list[tuple[Question, Text]] = []
+        for row, plan in plans.items():
+            for filled, question in plan.requests:
+                text = to_variant(filled, answers[row, question.key], self.language)
+                texts_by_row[row].append(text)
+                answered.append((question, text))
+        self._compare_with_frames(answered)
 
         results: list[dict[str, Any]] = [{} for _ in errors]
         for row, plan in plans.items():
             caption = plan.given
-            transitions = [read_answer(row, request) for request in plan.transitions]
-            generated = list(transitions)
+            generated = texts_by_row[row]
+            transitions = generated
             if plan.caption:
-                answer = read_answer(row, plan.caption)
-                generated.append(answer)
+                caption, *transitions = generated
                 # A bad answer is dropped, so that rules do not reject a good clip because of it.
-                is_good = not answer["checks"] and self._fits_frames(answer["text"], plan.frames)
-                caption = answer if is_good else None
+                if caption["checks"]:
+                    results[row]["variants"] = [caption]
+                    caption = None
             results[row]["transitions"] = transitions
 
             failures = [text["error"] for text in generated if text["error"]]
@@ -192,16 +189,30 @@ class Transitions(RequestParameters):
                 results[row] |= self._summary(caption, transitions) | _total_costs(generated)
         return append_rows(batch, self.writes, results, errors)
 
-    def _fits_frames(self, text: str | None, frames: Sequence[KeptFrame]) -> bool:
-        """Return whether a caption is similar enough to some frames, if there is an encoder."""
-        encoder = self.caption_encoder
-        if encoder is None or not text:
-            return True
-        images = to_struct([decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames])
-        batch = pa.table({"image": images, "error": pa.nulls(len(frames), ERROR_TYPE)})
-        frame_features = np.array(features_of(encoder(batch), encoder))
-        [text_features] = encoder.encode_texts([text])
-        return bool((frame_features @ text_features).mean() >= self.min_caption_similarity)
+    def questions(self, batch: pa.Table) -> list[tuple[int, Question]]:
+        return _list_questions(self._plan(batch, batch["error"].to_pylist()))
+
+    def example_questions(self, image: Pixels) -> list[Question]:
+        questions = []
+        if self.between_frames:
+            questions.append(self.request_text(self.style.fill_example(), (image, image)))
+        if self.caption_prompt:
+            frames = (image,) * self.caption_frames
+            questions.append(self.request_text(self.caption_style.fill_example(), frames))
+        return questions
+
+    def _compare_with_frames(self, answered: Sequence[tuple[Question, Text]]) -> None:
+        """Add the check `mismatch` to the texts that do not fit the frames of their questions."""
+        if self.match_encoder is None:
+            return
+        passed = [(question, text) for question, text in answered if text["checks"] == []]
+        features = encode_images(self.match_encoder, [question.images for question, _ in passed])
+        matches = measure_matches(
+            self.match_encoder, [text["text"] for _, text in passed], features
+        )
+        for (question, text), match in zip(passed, matches, strict=True):
+            if question.min_match is not None and match < question.min_match:
+                text["checks"] = [MISMATCH]
 
     def _given_caption(self, values: Mapping[str, Any]) -> Text | None:
         """Return the checked caption that came with the clip as a `CAPTION_VARIANT`, or None."""
@@ -229,38 +240,44 @@ class Transitions(RequestParameters):
                 continue
 
             needs_caption = plan.given is None or bool(plan.given["checks"])
+            asks_for_caption = bool(frames and needs_caption and self.caption_prompt)
+            asks_for_transitions = bool(frames and len(frames) > 1 and self.between_frames)
             try:
-                if frames and needs_caption and self.caption_prompt:
-                    plan.caption = self._request_caption(values, frames)
-                    plan.frames = (frames[len(frames) // 2], frames[-1])
-                if frames and len(frames) > 1 and self.between_frames:
-                    start_s = _clip_start_s(batch, row)
-                    plan.transitions = self._request_transitions(values, frames, start_s)
+                if frames and (asks_for_caption or asks_for_transitions):
+                    images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
+                    if asks_for_caption:
+                        plan.caption = self._request_caption(values, images)
+                    if asks_for_transitions:
+                        start_s = _clip_start_s(batch, row)
+                        labels = [_labels(*pair, start_s) for pair in pairwise(frames)]
+                        plan.transitions = self._request_transitions(values, images, labels)
             except (DecodeError, MissingValueError) as error:
                 errors[row] = failure(error.type, str(error))
             else:
                 plans[row] = plan
         return plans
 
-    def _request_caption(self, values: Mapping[str, Any], frames: Sequence[KeptFrame]) -> _Request:
-        """Return the request for a clip's caption. Raises DecodeError or MissingValueError."""
+    def _request_caption(self, values: Mapping[str, Any], images: Sequence[Pixels]) -> _Request:
+        """Return the request for a clip's caption. Raises MissingValueError."""
         [filled] = fill_styles((self.caption_style,), values, self.max_value_characters)
-        images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
-        # A second frame doubles the cost, and hardly improves the captions of a small model. The
-        # frame with the most contrast is the least likely to show only an empty background.
-        image = max(images, key=lambda rgb: float(rgb.std()))
-        return _Request(filled, self.question(filled.style, filled.text, (image,)))
+        if self.caption_frames == 1:
+            # This frame is the least likely to show only an empty background.
+            shown = [max(images, key=lambda rgb: float(rgb.std()))]
+        else:
+            positions = np.linspace(0, len(images) - 1, min(len(images), self.caption_frames))
+            shown = [images[round(position)] for position in positions]
+        return _Request(filled, self.request_text(filled, tuple(shown)))
 
     def _request_transitions(
-        self, values: Mapping[str, Any], frames: Sequence[KeptFrame], start_s: float
+        self, values: Mapping[str, Any], images: Sequence[Pixels], labels: Sequence[tuple[str, str]]
     ) -> list[_Request]:
-        """Return a request per pair of frames. Raises DecodeError or MissingValueError."""
+        """Return a request for each pair of frames with its labels. Raises MissingValueError."""
         [filled] = fill_styles((self.style,), values, self.max_value_characters)
-        images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
         requests = []
-        for pair, (first, second) in zip(pairwise(images), pairwise(frames), strict=True):
-            labels = _labels(first, second, start_s)
-            question = self.question(filled.style, filled.text, pair, labels)
+        for pair, pair_labels in zip(pairwise(images), labels, strict=True):
+            question = self.request_text(filled, pair, pair_labels)
+            if question.min_match is not None:
+                question = replace(question, min_match=question.min_match / 2)
             requests.append(_Request(filled, question))
         return requests
 
@@ -289,6 +306,11 @@ class Transitions(RequestParameters):
             "model": as_written(self.model),
             "prompt_hash": self.prompt_hash(style),
         }
+
+
+def _list_questions(plans: Mapping[int, _Plan]) -> list[tuple[int, Question]]:
+    """Return (row index, question) for each text that the model has to write."""
+    return [(row, request.question) for row, plan in plans.items() for request in plan.requests]
 
 
 def _total_costs(generated: Sequence[Text]) -> dict[str, float]:

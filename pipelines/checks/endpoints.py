@@ -4,36 +4,64 @@ Only the operators of outdated tables are checked, because the others will not r
 """
 
 import logging
+import threading
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
-from nextscale.infra.recipe_paths import as_written
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.operators.image.frame_scores import FrameScores
 from nextscale.operators.operator import Operator, prepare_operators
-from nextscale.operators.vlm.caption import Caption
-from nextscale.operators.vlm.chat_completions import check_address, check_endpoint
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.request import RequestParameters
+from nextscale.operators.vlm.stored_answers import ANSWERS
+from nextscale.operators.vlm.trial import reach_servers, try_servers
+from nextscale.operators.vlm.vllm_server import check_vllm
+from nextscale.pipelines.engine.asking import require_engines
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.session import uses_ray
 from nextscale.pipelines.engine.status import Comparison
-from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
-from nextscale.pipelines.recipes.recipe import Recipe
 
 logger = logging.getLogger(__name__)
 
+NOTICE_S = 2.0  # A trial that takes longer is announced.
 
-def check_endpoints(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
-    """Raise ConfigError if an API or a vLLM engine that the outdated tables need is unavailable."""
-    for operator in _operators_to_run(outdated):
-        if isinstance(operator, GenerateImages):
-            check_address(operator)
-        elif isinstance(operator, RequestParameters) and operator.sends_requests:
-            check_endpoint(operator.base_url, as_written(operator.model), operator.api_key_env)
-    for caption_operator, vllm_settings in vllm_engines(recipe, _operators_to_run(outdated)):
-        # The import is late because it loads Ray.
-        from nextscale.pipelines.stages.recaption.vllm_engine import check_vllm
+Client = RequestParameters | GenerateImages
+"""An operator that may send requests to a server."""
 
-        check_vllm(caption_operator, vllm_settings)
+
+def check_endpoints(storage: Storage, outdated: Sequence[Comparison]) -> None:
+    """Try the servers that the outdated tables need from this machine. Raises ConfigError."""
+    for table, operator in _list_clients(outdated):
+        with _naming(table):
+            if isinstance(operator, RequestParameters) and operator.engine == "vllm":
+                check_vllm(operator)  # An engine gets its trial when it has started.
+                continue
+            notice = threading.Timer(NOTICE_S, logger.info, [f"trying the server for {table}"])
+            notice.start()
+            try:
+                if isinstance(operator, GenerateImages):
+                    operator.try_servers()
+                else:
+                    try_servers(operator, has_answered=bool(storage.names(f"{ANSWERS}/{table}")))
+            finally:
+                notice.cancel()
+
+
+def check_cluster(outdated: Sequence[Comparison]) -> None:
+    """Raise ConfigError if a node cannot reach a server, or vLLM's engines do not fit in time."""
+    for table, operator in _list_clients(outdated):
+        if isinstance(operator, RequestParameters) and operator.engine == "vllm":
+            require_engines(table, operator)
+        elif uses_ray():
+            from nextscale.infra.cluster import run_on_other_nodes
+
+            with _naming(table):
+                if isinstance(operator, GenerateImages):
+                    run_on_other_nodes(partial(operator.try_servers, is_other_node=True))
+                else:
+                    run_on_other_nodes(partial(reach_servers, operator))
 
 
 def prepare_models(outdated: Sequence[Comparison]) -> None:
@@ -54,15 +82,6 @@ def prepare_models(outdated: Sequence[Comparison]) -> None:
         run_on_other_nodes(prepare)
 
 
-def wait_for_engines(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
-    """Wait until Ray has resources for the needed vLLM engines, or else raise ConfigError."""
-    for caption_operator, vllm_settings in vllm_engines(recipe, _operators_to_run(outdated)):
-        # The import is late because it loads Ray.
-        from nextscale.pipelines.stages.recaption.vllm_engine import require_vllm
-
-        require_vllm(caption_operator, vllm_settings)
-
-
 def _operators_to_run(outdated: Sequence[Comparison]) -> list[Operator]:
     """Return the operators of the outdated tables. An operator that tables share appears once."""
     operators: list[Operator] = []
@@ -74,9 +93,30 @@ def _operators_to_run(outdated: Sequence[Comparison]) -> list[Operator]:
     return operators
 
 
-def vllm_engines(recipe: Recipe, operators: Sequence[Operator]) -> Iterator[tuple[Caption, Vllm]]:
-    """Yield each caption operator that runs vLLM in the cluster, with its resource settings."""
-    for operator in operators:
-        if isinstance(operator, Caption) and operator.engine == "vllm":
-            assert isinstance(recipe, ImageRecipe)  # Only image recipes have this operator.
-            yield operator, recipe.captions.vllm
+def _list_clients(outdated: Sequence[Comparison]) -> Iterator[tuple[str, Client]]:
+    """Yield each distinct operator that will ask a server, with the first table that uses it."""
+    seen: list[Operator] = []
+    for comparison in outdated:
+        phase = comparison.table
+        for listed in phase.operators if isinstance(phase, PhaseSpec) else ():
+            operator = listed.operator if isinstance(listed, FrameScores) else listed
+            asks_model = isinstance(operator, RequestParameters) and operator.asks_server
+            if operator in seen or not (asks_model or isinstance(operator, GenerateImages)):
+                continue
+            assert isinstance(operator, Client)
+            if operator is not listed and getattr(operator, "engine", "") == "vllm":
+                raise ConfigError(
+                    f"{phase.table}: a judge of single frames cannot use `engine: vllm`: run "
+                    "`vllm serve`, and use the engine openai"
+                )
+            seen.append(operator)
+            yield phase.table, operator
+
+
+@contextmanager
+def _naming(table: str) -> Iterator[None]:
+    """Start the message of a ConfigError in the block with a table's name."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{table}: {error}") from None

@@ -4,12 +4,13 @@ The reason may be a changed recipe, or an upgrade that has changed an operator.
 """
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, describe, run_of, runs_of
-from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
@@ -18,6 +19,7 @@ from nextscale.pipelines.engine.status import Comparison
 # Work up to these limits is recomputed without asking.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
+_ONLY_FOR_CHECKS = ("caption_encoder", "min_match", "language", "min_characters", "max_characters")
 # New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
@@ -91,6 +93,22 @@ def _describe_repeated_requests(
             yield f"the downloads of {record.num_rows:,} samples"
         # If neither the inputs nor this operator have changed, its stored answers are reused.
         elif isinstance(operator, Endpoint) and (
-            has_new_inputs or old_config != describe(operator)
+            has_new_inputs or _changes_questions(old_config, describe(operator))
         ):
             yield f"{record.num_rows:,} answers of a model"
+
+
+def _changes_questions(old: Any, new: Any, name: str = "") -> bool:
+    """Return whether new settings of an operator need new answers instead of the stored ones.
+
+    ``old`` and ``new`` are results of `describe`, or their values for the parameter ``name``.
+    """
+    if name in _ONLY_FOR_CHECKS:
+        return False
+    if name == "max_tokens":  # A higher limit only repeats the answers that were truncated.
+        return old is None or new is None or bool(new < old)
+    if isinstance(old, dict) and isinstance(new, dict):
+        return any(_changes_questions(old.get(key), new.get(key), key) for key in {*old, *new})
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        return any(map(_changes_questions, old, new))
+    return bool(old != new)

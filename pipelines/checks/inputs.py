@@ -8,7 +8,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.providers import provider_of
 from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.record_format import check_workspace_format
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, with_encoders
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -39,7 +39,7 @@ def check_inputs(recipe: Recipe) -> Listings:
 def _check_image_inputs(recipe: ImageRecipe) -> Listings:
     listings = _check_workspace(
         recipe,
-        caption_scorers(recipe),
+        with_encoders(caption_scorers(recipe)),
         needs_captions=reads_given_captions(recipe),
         shows_faces=not recipe.documents.blur_boxes,
     )

@@ -3,7 +3,8 @@
 Part k of the input becomes part k of the table. Parts that are up to date keep their files. The
 others reuse the rows whose inputs are unchanged (`reuse`). The remaining rows are cut into
 `units`, which run in this process (`in_process`) or on Ray (`on_ray`). Only the place
-where `UnitWorker` runs differs: units, resuming, costs and records are shared.
+where `UnitWorker` runs differs: units, resuming, costs and records are shared. If an operator asks
+a server, all its answers are fetched first (`asking`).
 
 A part with one unit is written by its worker. When all units of a larger part are committed, the
 part is compacted: its rows are sorted by id and combined into one file. The completion record is
@@ -32,7 +33,9 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.operator import asks_server
 from nextscale.pipelines.engine import workers
+from nextscale.pipelines.engine.asking import ask_servers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.in_process import (
     crash_marker,
@@ -191,6 +194,7 @@ def _update_parts(
             parts[number] = job.keep(number)
         else:
             to_compute[number] = num_rows
+    ask_servers(job, to_compute, costs)
     queue = UnitQueue(job, to_compute)
     jobs = _add_other_sources(job, other_sources, queue) if queue.waiting else [job]
     finished = _compute_parts(jobs, side_tasks, queue, sized, costs)
@@ -199,6 +203,8 @@ def _update_parts(
     written = [number for number in outdated if number not in row_counts]
     finished |= side_tasks.map(workers.describe_part, written)
     side_tasks.map(workers.remove_precomputed, list(filter(job.precomputed_folders, parts)))
+    if any(map(asks_server, job.phase.operators)):
+        job.storage.remove(job.asked_root)
 
     # Each new part replaces the stored part, unless their content hashes (`version`) are equal.
     for number, (part, num_retried, num_recovered, num_precomputed) in finished.items():

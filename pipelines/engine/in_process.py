@@ -62,7 +62,7 @@ def run_in_process(
     """
     progress.expect_loading(num_workers=1)
     try:
-        with _hold_crash_marker(job):
+        with hold_crash_marker(job):
             yield from _run_units(job, queue, sized, progress)
     finally:
         if sum_model_gb(job.phase.all_operators):
@@ -144,7 +144,7 @@ def crash_marker(job: Job) -> str:
 
 
 @contextmanager
-def _hold_crash_marker(job: Job) -> Iterator[None]:
+def hold_crash_marker(job: Job) -> Iterator[None]:
     """Keep a marker file while the block runs, so that the next run can detect a crash."""
     job.storage.write(crash_marker(job), b"")
     try:

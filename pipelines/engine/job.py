@@ -20,9 +20,10 @@ from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of
 from nextscale.infra.tables.records import Part, TableRecord, load_variants
+from nextscale.operators.operator import asks_server
 from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Retry
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
     INPUT_DIGEST,
@@ -170,18 +171,33 @@ class Job:
         return f"{self.units(number)}/{start:09d}-n{num_rows}{SUFFIX}"
 
     def answers(self, number: int) -> StoredAnswers:
-        """Return the cached answers of vision-language models about a part's samples.
+        """Return the cached answers of vision-language models about a part's samples."""
+        answers = self.answers_of(self.phase.input.part(number).origin)
+        if not any(map(asks_server, self.phase.operators)):
+            return answers
+        return replace(answers, provisional_folder=self.asked_folder(number))
+
+    def answers_of(self, origin: str) -> StoredAnswers:
+        """Return the stored answers about the samples of the part with this origin.
 
         Answers are also looked up in the parts that samples have moved from, and in the cache of
         `nextscale estimate`.
         """
-        origin = self.phase.input.part(number).origin
         source_part, _, _ = _origin_prefixes(origin)
         # Follow all moves, and not only the latest. A sample that was rejected at the time of its
         # move still has its answers under its old part.
         earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
         other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
         return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
+
+    @property
+    def asked_root(self) -> str:
+        """The temporary folder that records which rows a server was asked about (see `asking`)."""
+        return f"{self.phase.table}/_units/asked"
+
+    def asked_folder(self, number: int) -> str:
+        """Return the folder in `asked_root` for the rows that a part has to compute now."""
+        return f"{self.asked_root}/{self.units(number).rpartition('/')[2]}"
 
     def answers_folder(self, origin: str) -> str:
         """Return the folder with the stored answers about the samples of a part."""
@@ -267,10 +283,13 @@ class Job:
 def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> Job:
     """Return the job for a phase. It builds on the stored table if the operators are unchanged."""
     units = f"{phase.table}/_units"
+    previous = reusable_record(storage, phase)
+    if retry is None and previous is not None and HAS_PENDING in previous.metadata:
+        retry = PENDING
     return Job(
         storage,
         phase,
-        reusable_record(storage, phase),
+        previous,
         retry,
         followers=tuple(make_job(storage, follower.phase) for follower in phase.followers),
         unit_folders=frozenset(f"{units}/{name}" for name in storage.names(units)),

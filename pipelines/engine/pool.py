@@ -26,7 +26,8 @@ SAVE_EVERY_S = 10.0  # Costs are saved regularly, because a run may be killed at
 class Pool:
     """The workers of a phase. Each worker is a process with its own copy of the models."""
 
-    # Maximum number of workers. With null, as many run as fit, or 1 if an operator sends requests.
+    # Maximum number of workers. With null, as many run as fit, but only 1 downloads or generates
+    # images, and 1 for each server sends the requests to a vision-language model.
     workers: int | None = None
     # Maximum number of CPU workers that decode inputs for the GPU workers. With null, as many run
     # as fit.
@@ -85,6 +86,12 @@ class Retry:
         if self.type is not None:
             matches = pc.and_(matches, pc.equal(types, self.type))
         return pc.fill_null(matches, False)
+
+
+PENDING = Retry(stage="caption", type="bad_answer")
+"""The rows whose answers a retry has discarded. If it is interrupted, any run asks for them."""
+HAS_PENDING = "has_pending_rows"
+"""The key that the metadata of a table has while it contains such rows."""
 
 
 class FailureLimit:
@@ -169,8 +176,7 @@ class RunCosts:
         """
         self.add_amounts(unit_amounts(pool, unit))
         self.times.add_rows(unit["operator_times"])
-        if time.monotonic() - self._saved_s > SAVE_EVERY_S:
-            self.save()
+        self.save_at_intervals()
         if self.watch:
             self.watch(unit)
 
@@ -210,6 +216,10 @@ class RunCosts:
     def to_saved(self) -> dict[str, Any]:
         """Return the JSON values that `add_saved` reads."""
         return {**self.amounts, "operator_times": self.times.to_rows()}
+
+    def save_at_intervals(self) -> None:
+        if time.monotonic() - self._saved_s > SAVE_EVERY_S:
+            self.save()
 
     def save(self) -> None:
         """Save the totals, so that a resumed run can include them."""

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.engine.pool import PENDING
 from nextscale.pipelines.engine.row_inputs import (
     FILE_VERSION,
     INPUT_DIGEST,
@@ -177,7 +178,7 @@ def _retry_mask(job: Job, old: pa.Table) -> pa.ChunkedArray:
     """Return which previous rows have failed and are retried."""
     if job.retry is None:
         return pa.chunked_array([pa.repeat(False, len(old))])
-    return job.retry.mask(old["error"])
+    return pc.or_(job.retry.mask(old["error"]), PENDING.mask(old["error"]))
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from nextscale.infra.networks.memory import local_memory_bytes
-from nextscale.operators.operator import Operator, needs_device
+from nextscale.operators.operator import Operator, asks_server, needs_device
 from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
     count_workers,
@@ -75,7 +75,10 @@ def size_pool(
         num_gpus = default_gpus() if any(map(needs_device, operators)) else 0.0
 
     # More workers would multiply the request rate that an endpoint or website receives.
-    sends_requests = any(getattr(operator, "sends_requests", False) for operator in operators)
+    sends_requests = any(
+        getattr(operator, "sends_requests", False) and not asks_server(operator)
+        for operator in operators
+    )
     default_workers = 1 if sends_requests else None
     pool = replace(pool, num_gpus=num_gpus, workers=pool.workers or default_workers)
     if pool.unit_rows is None:

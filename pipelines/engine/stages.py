@@ -10,7 +10,7 @@ order, so that the bytes of a table do not depend on the stages.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
@@ -127,6 +127,19 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
         if _may_use_gpu(operator) and has_two_steps(operator) and has_inputs_early:
             preprocessed.append(number)
     return Stages(tuple(before), tuple(device), tuple(after), tuple(preprocessed), account)
+
+
+def operators_for_questions(operators: Sequence[Operator], index: int) -> tuple[Operator, ...]:
+    """Return the earlier operators whose results ``operators[index]`` needs to ask its model."""
+    # The encoder only runs for the comparison of the answers with the images.
+    without_encoder = replace(operators[index], caption_encoder=None)  # type: ignore[type-var]
+    reads = set(without_encoder.reads) - {"error"}
+    needed: list[Operator] = []
+    for operator in reversed(operators[:index]):
+        if _depends_on(reads, [operator]):
+            needed.insert(0, operator)
+            reads |= set(operator.reads) - {"error"}
+    return tuple(needed)
 
 
 def _may_use_gpu(operator: Operator) -> bool:

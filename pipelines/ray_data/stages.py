@@ -12,17 +12,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import DOCUMENTS, sample_id
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, with_encoders
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.video.clip_document import TASK, ClipDocument
-from nextscale.operators.vlm.chat_completions import check_endpoint
-from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.transitions import TRANSITIONS
 from nextscale.pipelines.ray_data.bookkeeping import CodesId, DocumentIds, FailBadCaptions
 from nextscale.pipelines.ray_data.steps import (
@@ -199,6 +196,7 @@ def recaption_images(
     column: str = "bytes",
     batch_rows: int = 64,
     *,
+    encoder: ImageFeatures | str | None = None,
     crop_bars: bool = False,
     **options: Any,
 ) -> "Dataset":
@@ -206,21 +204,32 @@ def recaption_images(
 
     ``settings`` is the section ``captions.operator`` of a recipe, such as ``{"engine": "openai",
     "base_url": URL, "model": NAME}``. Prompts and the engine `given` read the column ``caption``.
-    A row whose text fails a check, such as a loop or a refusal, gets the error ``bad_caption``.
+    With an ``encoder``, each text is compared with its image. If a text fails a check, the row gets
+    its given caption instead, or else the error ``bad_caption``.
 
     The other arguments are the same as for `score_images`. Raises ConfigError also if the server
-    does not answer.
+    fails its trial. The job stops if the server is down for ``wait_s``, or if nearly all answers
+    are unusable.
     """
-    caption = _build_recipe(ImageRecipe, captions={"operator": settings or {}}).captions.operator
-    _check_model(caption)
+    sections = {"captions": {"operator": settings or {}}, **_encoder_section(encoder)}
+    caption = _build_recipe(ImageRecipe, **sections).captions.operator
     probe = (Probe(crop_bars=crop_bars),) if caption.asks_model else ()
     media = Media(column, "bytes", crop_bars) if probe else None
-    step = Step("recaption", (*probe, caption, FailBadCaptions()), results_of([caption]), media)
+    operators = (*probe, *with_encoders([caption]), FailBadCaptions())
+    # A model only needs the given caption if its prompt quotes it.
+    quoted = {name for style in caption.all_styles for name in style.reads}
+    defaults = {} if "caption" in quoted else {"caption": None}
+    step = Step("recaption", operators, results_of([caption]), media, defaults)
     return map_step(dataset, step, batch_rows, options)
 
 
 def recaption_clips(
-    dataset: "Dataset", settings: Settings, batch_rows: int = 16, **options: Any
+    dataset: "Dataset",
+    settings: Settings,
+    batch_rows: int = 16,
+    *,
+    encoder: ImageFeatures | str | None = None,
+    **options: Any,
 ) -> "Dataset":
     """Write each clip's ``text``, and the ``transitions`` between its selected frames (paper, 5.4).
 
@@ -228,9 +237,8 @@ def recaption_clips(
     the clips only get the text of their optional column ``caption``. The other arguments and the
     errors are the same as for `recaption_images`.
     """
-    recipe = _build_recipe(VideoRecipe, transitions={"operator": settings or {}})
-    transitions = recipe.transitions.operator
-    _check_model(transitions)
+    sections = {"transitions": {"operator": settings or {}}, **_encoder_section(encoder)}
+    transitions = _build_recipe(VideoRecipe, **sections).transitions.operator
     defaults = {"start_s": None}
     if transitions.engine != "given":
         defaults["caption"] = None
@@ -335,10 +343,11 @@ def identify_codes(codes: ExtractCodes) -> str:
 
 def _score_sections(operators: Operators, encoder: ImageFeatures | str | None) -> dict[str, Any]:
     """Return the sections of a recipe with one score group."""
-    return {
-        "scores": [{"name": "scores", "operators": operators}],
-        "encoder": {"model": encoder} if isinstance(encoder, str) else encoder,
-    }
+    return {"scores": [{"name": "scores", "operators": operators}], **_encoder_section(encoder)}
+
+
+def _encoder_section(encoder: ImageFeatures | str | None) -> dict[str, Any]:
+    return {"encoder": {"model": encoder} if isinstance(encoder, str) else encoder}
 
 
 def _build_recipe(class_: type[R], **sections: Any) -> R:
@@ -348,14 +357,3 @@ def _build_recipe(class_: type[R], **sections: Any) -> R:
         if isinstance(section, Mapping) and "pool" in section:
             raise ConfigError(f"`{name}.pool` is for recipes: pass Ray's options, such as num_gpus")
     return class_(dataset=DEFAULT_NAME, workspace=".", sources=(source,), **sections)  # type: ignore[arg-type]
-
-
-def _check_model(operator: RequestParameters) -> None:
-    """Raise ConfigError if an operator's model would not answer any request."""
-    if operator.engine == "vllm" or not operator.ask:
-        raise ConfigError(
-            "recaption: `engine: vllm` and `ask: false` need the stored answers of a recipe: run "
-            "`vllm serve`, and use the engine openai"
-        )
-    if operator.sends_requests:
-        check_endpoint(operator.base_url, as_written(operator.model), operator.api_key_env)

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import pyarrow as pa
@@ -23,8 +23,13 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.operator import Operator, prepare_operators
+from nextscale.operators.vlm.answers import ANSWERS_COLUMN
+from nextscale.operators.vlm.request import RequestParameters
+from nextscale.operators.vlm.trial import reach_servers, try_servers
+from nextscale.operators.vlm.vllm_server import check_vllm
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
 from nextscale.pipelines.engine.stages import Stages, split_stages
+from nextscale.pipelines.ray_data.asking import map_questions
 
 if TYPE_CHECKING:
     from ray.data import Dataset
@@ -92,19 +97,19 @@ class Step:
 
     def run(self, batch: pa.Table) -> pa.Table:
         """Return the batch with the outputs of all operators."""
-        return self._to_result(self.stages.run(self.stages.operators, self._to_rows(batch)))
+        return self._to_result(self.stages.run(self.stages.operators, self.to_rows(batch)))
 
     def prepare(self, batch: pa.Table) -> pa.Table:
         """Run the operators before the GPU, and add the inputs of its networks."""
-        rows = self.stages.run(self.stages.before, self._to_rows(batch))
+        rows = self.stages.run(self.stages.before, self.to_rows(batch))
         own_columns = [name for name in rows.column_names if name.startswith(_OWN)]
-        return self.stages.preprocess(rows, [*own_columns, *self.outputs])
+        return self.stages.preprocess(rows, [*own_columns, *self.outputs, ANSWERS_COLUMN])
 
     def finish(self, rows: pa.Table) -> pa.Table:
         """Run the operators after the GPU, and return the batch with all outputs."""
         return self._to_result(self.stages.run(self.stages.after, rows))
 
-    def _to_rows(self, batch: pa.Table) -> pa.Table:
+    def to_rows(self, batch: pa.Table) -> pa.Table:
         """Return the columns that the operators read, and the user's columns with their prefix."""
         self.check(batch.schema)
         columns = {"error": errors_of(batch)}
@@ -114,7 +119,10 @@ class Step:
             else:
                 columns[name] = batch[name].cast(_TYPES[name]) if name in _TYPES else batch[name]
 
-        replaced = {*self.outputs, *self.consumed, "error"}
+        if ANSWERS_COLUMN in batch.column_names:
+            columns[ANSWERS_COLUMN] = batch[ANSWERS_COLUMN]
+
+        replaced = {*self.outputs, *self.consumed, "error", ANSWERS_COLUMN}
         own = {_OWN + name: batch[name] for name in batch.column_names if name not in replaced}
         rows = pa.table(own | columns)
         if self.media is None:
@@ -149,7 +157,8 @@ def map_step(
     """Check a step, and add it to a dataset. With ``num_gpus``, the options apply to the actors.
 
     Raises:
-        ConfigError: Weights are missing, or Ray knows the columns and they do not suit the step.
+        ConfigError: Weights are missing, a server fails its trial, or Ray knows the columns and
+            they do not suit the step.
     """
     if "batch_size" in options:
         raise ConfigError(f"{step.name}: `batch_size` is set: use `batch_rows` instead")
@@ -161,6 +170,11 @@ def map_step(
     with explain_errors():
         check_weights(step.operators)
         prepare_operators(step.operators)
+    for index, operator in enumerate(step.operators):
+        if isinstance(operator, RequestParameters) and operator.asks_model:
+            _check_model(step.name, operator)
+            if operator.asks_server:
+                dataset = map_questions(dataset, step.name, step.to_rows, step.operators, index)
 
     batches: dict[str, Any] = {"batch_format": "pyarrow", "batch_size": batch_rows}
     if not options.get("num_gpus"):
@@ -172,6 +186,22 @@ def map_step(
     actor = type(step.name, (_GpuActor,), {})  # Ray's dashboard shows the name of the class.
     dataset = dataset.map_batches(actor, fn_constructor_args=(step,), **batches, **options)
     return dataset.map_batches(_as_task(f"{step.name}.finish", step, Step.finish), **batches)
+
+
+def _check_model(stage: str, operator: RequestParameters) -> None:
+    """Try an operator's server from all nodes. Raises ConfigError if it would not get answers."""
+    from nextscale.infra.cluster import run_on_other_nodes
+
+    try:
+        if not operator.ask:
+            raise ConfigError("`ask: false` needs the stored answers of a recipe: remove it")
+        if operator.engine == "vllm":
+            check_vllm(operator)
+        elif operator.sends_requests:
+            try_servers(operator)
+            run_on_other_nodes(partial(reach_servers, operator))
+    except ConfigError as error:
+        raise ConfigError(f"{stage}: {error}") from None
 
 
 class _GpuActor:

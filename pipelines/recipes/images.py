@@ -38,20 +38,6 @@ def default_scores() -> tuple[ScoreGroup, ...]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Vllm:
-    """Resources of vLLM engines in the cluster. The model and its settings are in `Caption`."""
-
-    engines: int = 1  # Number of vLLM engines. Each loads its own replica of the model.
-    batch_rows: int = 32  # Number of requests per batch.
-    batches: int = 8  # Number of batches that one engine processes concurrently.
-    cpu_workers: int = 1  # Number of processes that load the images and build the requests.
-    accelerator_type: str | None = None  # The GPU type that engines require, as Ray names it.
-
-    def __post_init__(self) -> None:
-        check_range(self, ("engines", "batch_rows", "batches", "cpu_workers"), 1)
-
-
-@dataclass(frozen=True, kw_only=True)
 class Captions:
     """Where captions come from: the source, an endpoint, or vLLM in the cluster."""
 
@@ -64,7 +50,6 @@ class Captions:
     similarity: CaptionSimilarity | None = None
     # Rules that filter samples after captioning. They may use all scores and caption columns.
     rules: tuple[Rule, ...] = ()
-    vllm: Vllm = field(default_factory=Vllm)  # Resources of the vLLM engines in the cluster.
     pool: Pool = field(default_factory=Pool)  # The workers that compute the captions.
 
 
@@ -167,7 +152,8 @@ class ImageRecipe(Recipe):
         if encoder:
             model = encoder.model
         rules = with_threshold(self.captions.rules, model)
-        captions = replace(self.captions, similarity=similarity, rules=rules)
+        operator = self.captions.operator.with_recipe_encoder(self.encoder)
+        captions = replace(self.captions, operator=operator, similarity=similarity, rules=rules)
         if captions.keep_given_if:
             rule = Rule(name=USELESS_CAPTION_RULE, keep=captions.keep_given_if)
             [rule] = with_threshold((rule,), self.model_of("caption_similarity"))

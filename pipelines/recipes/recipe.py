@@ -44,7 +44,7 @@ from nextscale.operators.image.level_image import MAX_CROPPED
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.models.thresholds import default_threshold
+from nextscale.operators.models.thresholds import SIGLIP2, default_threshold
 from nextscale.operators.operator import (
     FunctionOperator,
     NamedOperator,
@@ -56,8 +56,9 @@ from nextscale.operators.operator import (
     use_encoder,
     with_encoders,
 )
-from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.generate_images import GenerateImages
+from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.packing.cost_model import check_cost_model
@@ -411,6 +412,8 @@ class Recipe:
                 return replace(operator, model=model, images=self.inner_images)
             if isinstance(operator, ReferenceTexts) and self.modality.has_captions:
                 return replace(operator, of="caption")  # Such samples have no other text.
+            if isinstance(operator, RequestParameters):
+                return operator.with_recipe_encoder(self.encoder)
             return use_encoder(operator, self.encoder)
 
         groups = []
@@ -653,7 +656,13 @@ class Recipe:
     @property
     def remarks(self) -> tuple[str, ...]:
         """Lines for the summary of a run about what the recipe's documents lack."""
-        return ()
+        models = [model for model in self.endpoints if isinstance(model, RequestParameters)]
+        if not any(model.compares_texts and model.caption_encoder is None for model in models):
+            return ()
+        return (
+            f"the generated texts of {self.dataset} are not compared with their images: to find "
+            f"wrong ones, set `caption_encoder: {{model: {SIGLIP2}}}` beside their `model`",
+        )
 
     @property
     def caption_rules(self) -> tuple[Rule, ...]:

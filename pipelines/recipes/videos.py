@@ -131,6 +131,12 @@ class VideoRecipe(Recipe):
                 raise ConfigError(f"clips.given.{column} is empty: name a key of the metadata")
         super().__post_init__()
 
+    def _use_encoder(self) -> None:
+        """Also let the recipe's encoder compare the generated texts with their frames."""
+        super()._use_encoder()
+        operator = self.transitions.operator.with_recipe_encoder(self.encoder)
+        object.__setattr__(self, "transitions", replace(self.transitions, operator=operator))
+
     @property
     def level(self) -> int:
         return self.documents.level
@@ -151,11 +157,12 @@ class VideoRecipe(Recipe):
     def remarks(self) -> tuple[str, ...]:
         operator = self.transitions.operator
         if operator.asks_model and operator.between_frames:
-            return ()
+            return super().remarks
         return (
+            *super().remarks,
             f"the documents of {self.dataset} have no texts between their frames: for a large "
             "model to write them, set `transitions.operator` to {engine: openai, base_url: "
-            "http://localhost:8000/v1, model: NAME, caption_prompt: caption_clip.txt}",
+            "http://localhost:8000/v1, model: NAME, caption_prompt: describe_clip.txt}",
         )
 
     def check_sampling(self) -> None:

@@ -11,6 +11,8 @@ from nextscale.infra.sql.results import ERROR_REASON
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
+from nextscale.operators.operator import asks_model
+from nextscale.operators.vlm.answer_watch import suggest_fix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.thresholds import thresholds
@@ -27,6 +29,7 @@ MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
 MAX_REASONS = 5  # The summary names this many reasons for rejections.
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
+_REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
 _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
     "bad_json": "correct this line of the file",
@@ -110,6 +113,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     reasons = _footage_lines(footage, subset) if footage else _rule_lines(recipe, steps)
     lines[0] = "\n  ".join([lines[0], *reasons])
     lines += _not_packed_lines(recipe, steps)
+    lines += _answer_lines(recipe, steps, subset)
     if "page_images" in recipe.media_columns:
         lines += _image_losses(recipe, subset)
     lines += _archive_losses(recipe)
@@ -202,7 +206,8 @@ def _rule_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
     losses = [loss for loss in _list_losses(steps) if loss.reason in rules]
     for loss in losses[:MAX_REASONS]:
         line = f"rejected {loss.num_lost:,} ({loss.num_lost / num_seen:.1%}): {loss.reason}"
-        changes = _looser_limits(rules[loss.reason])
+        rule = rules[loss.reason]
+        changes = [] if "checks" in rule.expression else _looser_limits(rule)
         yield f"{line}. To keep more, {', or '.join(changes)}" if changes else line
 
 
@@ -250,6 +255,42 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
             f"{subset.format(subset.estimate(count))} of {count_documents(recipe):,} documents of "
             f"{recipe.dataset} have no given or generated text{_estimated(subset)}: for a model to "
             f"write it, {recipe.modality.with_captioner}"
+        )
+
+
+def _answer_lines(recipe: Recipe, steps: list[tuple[str, int]], subset: Subset) -> Iterator[str]:
+    """Yield a note for each reason why requests have failed, or generated texts are unusable."""
+    if not any(map(asks_model, recipe.endpoints)):
+        return
+    for loss in _list_losses(steps):
+        stage, _, type_ = loss.reason.partition(":")
+        is_request = type_.startswith(_REQUEST_ERRORS) and stage in ("caption", "judge")
+        if loss.status == "failed" and is_request:
+            yield (
+                f"{loss.num_lost:,} samples of {recipe.dataset} have no usable answer "
+                f"({loss.reason}): {suggest_fix(type_)}, and run `nextscale workspace retry`"
+            )
+
+    captions = load_record(subset.storage, Tables.CAPTIONS.of(recipe.dataset))
+    if captions is None or not captions.parts:
+        return
+    with databases.borrow(subset.storage) as con:
+        rows = con.execute(
+            "SELECT checks[1], count(*), count(*) FILTER (engine = 'given') FROM ("
+            "  SELECT engine, coalesce("
+            "    list_filter(variants, lambda v: len(v.checks) > 0"
+            "      AND v.style IS DISTINCT FROM 'given')[1].checks,"
+            "    if(engine <> 'given' AND style IS DISTINCT FROM 'given', checks, NULL)"
+            f"  ) AS checks FROM {scan(subset.storage, captions)}"
+            ") WHERE len(checks) > 0 GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT ?",
+            [MAX_REASONS],
+        ).fetchall()
+    for check, count, num_given in rows:
+        given = f", and {subset.format(subset.estimate(num_given))} keep their given caption"
+        yield (
+            f"{subset.format(subset.estimate(count))} samples of {recipe.dataset} have a generated "
+            f"text that fails the check `{check}`{given if num_given else ''}{_estimated(subset)}. "
+            f"If these are too many, {suggest_fix(check)}"
         )
 
 
@@ -351,6 +392,8 @@ def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
         rule = rules[name]
         if type_ == "missing":
             return f"`{rule.expression}` has no value here, perhaps because of a `gate`; {hint}"
+        if rule in recipe.caption_rules and "checks" in rule.expression:
+            return f"correct the texts or their prompt; {hint}, with the failed `checks`"
         action = "raise `top` of" if rule.top else "change"
         return f"{action} the rule `{rule.keep or name}`; {hint}"
     no_caption_advice = recipe.modality.without_captions

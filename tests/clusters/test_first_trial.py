@@ -115,12 +115,19 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
         results = con.sql("SELECT sample_id, status, caption FROM results").fetchall()
         trained = con.sql("SELECT sample_id FROM training_samples WHERE loss > 0").fetchall()
         copies = con.sql("FROM results WHERE list_contains(failed_rules, 'copy')").fetchall()
+        refused = con.sql(
+            "SELECT sample_id, variants[1].text FROM captions "
+            "WHERE engine = 'given' AND len(variants[1].checks) > 0"
+        ).fetchall()
     assert len(results) == sum(map(len, SHARDS))
     assert len(copies) == 1
     assert "failed" not in {status for _, status, _ in results}
 
-    # One pack holds all kept images, whose captions the model has replaced with longer ones.
+    # One pack holds all kept images, for which the model has written longer captions.
     kept = {sample_id: caption for sample_id, status, caption in results if status == "kept"}
     assert len(kept) >= 3
     assert {sample_id for (sample_id,) in trained} == kept.keys()
-    assert all(len(caption.split()) > 5 for caption in kept.values())
+    # This small model is often wrong, and the image then keeps its given caption.
+    assert len(refused) < len(kept)
+    assert all(kept[sample_id].endswith(" photo") for sample_id, _ in refused)
+    assert all(len(caption.split()) > 5 for caption in (kept | dict(refused)).values())

@@ -36,7 +36,7 @@ CAPTION = {
     "styles": [
         {"name": "complete", "prompt": "Describe the image.", "max_tokens": 40},
         {"name": "truncated", "prompt": "Describe the image.", "max_tokens": 3},
-        {"name": "too_long", "prompt": "Describe the image. " * 100, "max_tokens": 40},
+        {"name": "too_long", "prompt": "Describe the image. {caption}", "max_tokens": 40},
     ],
     "per_image": 3,
     "extra_body": {"chat_template_kwargs": {"opening": " I can see"}, "stop": ["."]},
@@ -116,12 +116,20 @@ def stored_answers(folder: Path) -> list[dict]:
     return sorted(answers, key=lambda answer: (answer["sample_id"], answer["num_tokens"]))
 
 
+def write_long_recipe(folder: Path, photos: Path, operator: dict) -> str:
+    """Write a recipe whose given captions exceed the model's context."""
+    recipe = write_recipe(folder, photos, captions={"operator": operator})
+    for name in ("cat", "cup"):
+        (folder / f"images/{name}.txt").write_text("Describe the image. " * 90)
+    return recipe
+
+
 def test_the_engine_gives_the_same_answers_as_a_vllm_server(environment, photos, tmp_path):
-    recipe = write_recipe(tmp_path / "engine", photos, captions={"operator": ENGINE})
+    recipe = write_long_recipe(tmp_path / "engine", photos, ENGINE)
     output = curate_with_engine(environment, recipe)
     assert "starting vLLM" in output
     # Each of the 2 photos gets 3 prompts, and only the prompt that is too long fails.
-    assert "4 new answers, 2 without" in output
+    assert "4 answers" in output
     answers = stored_answers(tmp_path / "engine")
     # For each photo, the answer with a limit of 3 tokens is truncated, and the other is complete.
     assert [answer["finish_reason"] for answer in answers] == ["length", "stop"] * 2
@@ -138,7 +146,7 @@ def test_the_engine_gives_the_same_answers_as_a_vllm_server(environment, photos,
             command.append(value if isinstance(value, str) else json.dumps(value))
     with serve(command, environment) as base_url:
         operator = CAPTION | {"engine": "openai", "base_url": base_url}
-        recipe = write_recipe(tmp_path / "server", photos, captions={"operator": operator})
+        recipe = write_long_recipe(tmp_path / "server", photos, operator)
         nextscale.open(recipe).curate()
     assert answers == stored_answers(tmp_path / "server")
 
@@ -162,13 +170,17 @@ def test_mistakes_are_reported_in_one_line(environment, photos, tmp_path):
     assert "Traceback" not in output
 
 
-def test_a_dead_engine_is_replaced_twice(environment, photos, tmp_path):
-    failed_engines = tmp_path / "failed"
-    failed_engines.mkdir()
-    recipe = write_recipe(tmp_path / "engine", photos, captions={"operator": ENGINE})
-    # With this variable, each engine creates a file in the folder and then crashes.
-    output = curate_with_engine(environment | {"FAILED_ENGINES": str(failed_engines)}, recipe)
-    assert "refused: captions.operator: vLLM keeps dying" in output
+def test_an_engine_that_dies_is_restarted_and_serves_a_judge(environment, photos, tmp_path):
+    judge = {name: ENGINE[name] for name in ("engine", "model", "revision", "engine_kwargs")}
+    judge |= {"use": "judge", "prompt": "kind (cat | cup): What is this?", "logprobs": True}
+    judge |= {"max_tokens": 20, "concurrency": 1}
+    scores = [{"name": "kind", "operators": [judge]}]
+    documents = {"level": 64, "allow_no_text": True}
+    recipe = write_recipe(tmp_path, photos, scores=scores, documents=documents)
+    # The trial has two images, so the engine crashes at the first photograph.
+    crash = {"CRASH_FILE": str(tmp_path / "images_seen"), "CRASH_AT_IMAGE": "3"}
+    output = curate_with_engine(environment | crash, recipe)
+    assert "waiting for the server" in output
     assert "Traceback" not in output
-    # The first engine and its two replacements have crashed.
-    assert len(list(failed_engines.iterdir())) == 3
+    rows = nextscale.open(recipe).df().sort_values("location")
+    assert list(rows["kind"]) == ["cat", "cup"]

@@ -46,9 +46,13 @@ def copy_prompt_tokens(ids, _next_ids, slots, starts, history, _prompt_lengths, 
     for _, slot, start, end in spans(slots, starts):
         remaining = history[slot, num_computed[slot] :]
         ids[start:end] = remaining[: end - start]
-    if "FAILED_ENGINES" in os.environ and IMAGE_TOKEN in ids:
-        Path(os.environ["FAILED_ENGINES"], str(os.getpid())).touch()
-        raise torch.OutOfMemoryError("the test has asked for this error")
+    if "CRASH_FILE" in os.environ and IMAGE_TOKEN in ids:
+        # The file has a byte for each image, also for those of earlier engines.
+        with Path(os.environ["CRASH_FILE"]).open("ab") as file:
+            file.write(b".")
+            is_due = file.tell() == int(os.environ["CRASH_AT_IMAGE"])
+        if is_due:
+            raise torch.OutOfMemoryError("the test has asked for this error")
 
 
 def fill_positions(slots, starts, num_computed, positions, lengths):

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -18,8 +18,9 @@ from typing import Any
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.vlm import chat_completions, concurrency
+from nextscale.operators.vlm import client
 from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
+from tests.chat_server import answer_trial
 
 Reply = tuple[int, dict[str, str], bytes]
 
@@ -28,7 +29,8 @@ Reply = tuple[int, dict[str, str], bytes]
 class ChatServer:
     """``replies`` are used up in order, then ``default``; None hangs until the test ends.
 
-    A reply is (status, headers, body), or a function of the request's body.
+    A reply is (status, headers, body), or a function of the request's body. Trials and probes are
+    answered without being recorded.
     """
 
     url: str = ""
@@ -72,10 +74,9 @@ def stored(tmp_path: Path) -> Iterator[StoredAnswers]:
 
 @pytest.fixture
 def chat_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ChatServer]:
-    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     # The client remembers its limit for each address, and an earlier server may have had this port.
-    monkeypatch.setattr(concurrency, "_limits", {})
-    monkeypatch.setattr(concurrency, "_fastest_s", {})
+    monkeypatch.setattr(client, "_limits", {})
+    monkeypatch.setattr(client, "FIRST_DELAY_S", 0.001)
     state = ChatServer()
 
     class Handler(BaseHTTPRequestHandler):
@@ -83,6 +84,9 @@ def chat_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ChatServer]:
 
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            if trial_answer := answer_trial(body):
+                self.reply((200, {}, trial_answer))
+                return
             with state.lock:
                 state.paths.append(self.path)
                 state.requests.append(body)
@@ -104,8 +108,6 @@ def chat_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ChatServer]:
                 self.close_connection = True
                 return
             status, headers, body = reply
-            if status >= 400 and "Retry-After" not in headers:
-                headers = {"retry-after-ms": "10", **headers}  # retries take no time
             self.send_response(status)
             for name, value in headers.items():
                 self.send_header(name, value)
@@ -133,13 +135,13 @@ def quick_timeouts(chat_server: ChatServer, monkeypatch: pytest.MonkeyPatch) -> 
 
     Hanging requests then time out at once, and all other requests can have a long timeout.
     """
-    checked = chat_completions.checked
+    attempt = client.Client._attempt
     open_requests: set[asyncio.Task[Any]] = set()
     skipped_s = 0
 
-    async def skip_waiting(client: Any, response: Awaitable[Any]) -> Any:
+    async def skip_waiting(*arguments: Any) -> Any:
         nonlocal skipped_s
-        request = asyncio.create_task(checked(client, response))
+        request = asyncio.create_task(attempt(*arguments))
         open_requests.add(request)
         while not request.done():
             with chat_server.lock:
@@ -150,7 +152,7 @@ def quick_timeouts(chat_server: ChatServer, monkeypatch: pytest.MonkeyPatch) -> 
         open_requests.remove(request)
         return request.result()
 
-    monkeypatch.setattr(chat_completions, "checked", skip_waiting)
+    monkeypatch.setattr(client.Client, "_attempt", skip_waiting)
     monkeypatch.setattr(asyncio.BaseEventLoop, "time", lambda _: time.monotonic() + skipped_s)
 
 

@@ -219,7 +219,7 @@ def test_mistakes_are_reported_before_any_work(tmp_path: Path, photos: Path) -> 
     # This rule attempts an SQL injection.
     assert "rule `mine`" in check(decide=rule("1) ok from s; copy s to 'x'; select (1"))
     # No server listens on this port.
-    unreachable = Caption(engine="openai", base_url="http://127.0.0.1:9/v1", model="m")
+    unreachable = Caption(engine="openai", base_url="http://127.0.0.1:9/v1", model="m", wait_s=0)
     assert "127.0.0.1:9" in check(captions=Captions(operator=unreachable))
     # Balancing needs a category, but `width` is a number.
     assert "balance.by" in check(decide=Decide(balance=Balance(by="width")))

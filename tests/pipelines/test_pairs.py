@@ -154,7 +154,7 @@ def test_wrong_columns_stop_the_run(imgedit, tmp_path):
 
 
 def test_the_endpoint_of_a_judge_is_checked_before_the_tars_are_read(imgedit, tmp_path):
-    judge = {"use": "judge", "base_url": "http://127.0.0.1:9/v1", "model": "m"}
+    judge = {"use": "judge", "base_url": "http://127.0.0.1:9/v1", "model": "m", "wait_s": 0}
     scores = [{"name": "judge", "operators": [judge]}]
-    with pytest.raises(ConfigError, match=r"http://127.0.0.1:9/v1 does not answer"):
+    with pytest.raises(ConfigError, match=r"http://127.0.0.1:9/v1 fails a test request"):
         check(make_recipe(imgedit, tmp_path, scores=scores, decide={}))

@@ -20,7 +20,7 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines import run
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.recipes.images import Captions, ImageDocuments, Vllm
+from nextscale.pipelines.recipes.images import Captions, ImageDocuments
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.recipe import Pack
 from nextscale.pipelines.run import DAGS, curate, outdated_tables, require_pools
@@ -66,10 +66,10 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
 def test_pools_and_vllm_are_checked_before_the_work(curated):
     # Each of two engines would need four GPUs, but the Ray session has only two in total.
     engine_options = {"tensor_parallel_size": 4}
-    caption = Caption(engine="vllm", model="m", engine_kwargs=engine_options)
+    caption = Caption(engine="vllm", model="m", engine_kwargs=engine_options, engines=2)
     require_pools(curated, outdated_tables(curated))
-    recipe = replace(curated, captions=Captions(operator=caption, vllm=Vllm(engines=2)))
-    with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
+    recipe = replace(curated, captions=Captions(operator=caption))
+    with pytest.raises(ConfigError, match="needs 2 workers with 1 CPUs and 4 GPUs, but only 0 fit"):
         require_pools(recipe, outdated_tables(recipe))
     require_pools(recipe, [])  # Existing captions do not need an engine.
 

@@ -73,7 +73,7 @@ def test_a_rule_on_the_source_does_not_outrank_a_preference_for_another():
 def test_a_retry_asks_only_for_the_answers_that_fail_a_check(monkeypatch):
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     good, bad = "A sharp photograph shows its subject in soft daylight.", "!" * 200
-    answers = [good, bad, good, bad, "A run first tests the server."]
+    answers = [good, bad, good, bad]
     for number in range(4):
         save_image(f"photos/{number}.png", number)
     with chat_server(lambda _: (200, completion(answers.pop()))) as url:

@@ -14,6 +14,8 @@ sources:
     path: workspace/found-subjects
     columns: {images: [inputs, output], instruction: ""}     # `judge` writes the instructions.
 
+encoder: {model: google/siglip2-base-patch16-224}   # Compares the instructions with their images.
+
 scores:
   - name: judge
     operators:

@@ -9,6 +9,8 @@ sources:
   # Folders and Parquet also work.
   - {name: captioned, kind: webdataset, path: workspace/captioned-images}
 
+encoder: {model: google/siglip2-base-patch16-224}   # Compares the new captions with their images.
+
 scores:
   - name: heuristics
     operators: [perceptual_hash, clarity]

@@ -51,7 +51,8 @@ class Videos(Modality):
     with_captioner = (
         "set `transitions.operator` to {engine: transformers, between_frames: false, "
         "model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct, caption_prompt: caption_clip.txt, "
-        "caption_encoder: {model: google/siglip2-base-patch16-224}}"
+        "caption_frames: 1, caption_encoder: {model: google/siglip2-base-patch16-224}, "
+        "min_match: 0.06, max_tokens: 120}"
     )
     suffixes = VIDEOS
     signature = re.compile(

@@ -5,23 +5,20 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple
 
 import pyarrow as pa
 
 from nextscale.infra.schema import CAPTIONS
-from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
-from nextscale.operators.operator import Operator, encoders_of, with_encoders
+from nextscale.operators.operator import Operator, encoders_of
 from nextscale.pipelines.decisions.columns import EMBEDDING, SAMPLE_COLUMNS, rule_columns
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import PhaseSpec, is_transient
-from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
+from nextscale.pipelines.engine.phase_spec import is_transient
+from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import score_schemas
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
@@ -30,9 +27,6 @@ from nextscale.pipelines.stages.inputs import KeptInput
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
 from nextscale.pipelines.stages.recaption.inherited_captions import inherit_captions
-
-# A caption operator gets these columns without reading a score table.
-NOT_SCORES = (*SAMPLE_COLUMNS, "image", "bytes")
 
 
 class CaptionedImages(NamedTuple):
@@ -93,10 +87,9 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         schema=caption_schema(scorers),
         input=kept,
         num_parts=len(parts),
-        operators=(*probe, caption, *scorers),
+        operators=(*probe, *encoders_of([caption, *scorers]), caption, *scorers),
         pool=section.pool,
         inputs=(*curated.samples, *score_tables, *inherited, curated.decisions),
-        prepare=partial(_fetch_answers, section.vllm) if caption.engine == "vllm" else None,
     )
     return _use_stored_embeddings(recipe, curated, phase, kept)
 
@@ -113,8 +106,9 @@ def _use_stored_embeddings(
 ) -> Phase:
     """Let the caption phase read its encoder's features, if a score group has stored them."""
     stored_columns = {name for group in recipe.scores for name in recipe.stored_features(group)}
-    encoder = next(iter(encoders_of(phase.operators)), None)
-    if encoder is None or encoder.column not in stored_columns:
+    encoders = encoders_of(phase.operators)
+    encoder = next((encoder for encoder in encoders if encoder.column in stored_columns), None)
+    if encoder is None:
         return phase
 
     embeddings = score_columns(recipe, curated, [EMBEDDING])
@@ -130,23 +124,16 @@ def _use_stored_embeddings(
     )
 
 
-def _fetch_answers(vllm: Vllm, storage: Storage, phase: PhaseSpec, retry: Retry | None) -> None:
-    """Generate and store the vLLM answers that the caption phase will then read."""
-    # The import is late because it loads Ray.
-    from nextscale.pipelines.stages.recaption.vllm import answer_with_vllm
-
-    answer_with_vllm(vllm, storage, phase, retry)
-
-
 def prompt_scores(recipe: ImageRecipe) -> tuple[str, ...]:
     """Return the score columns that the captioning prompts refer to."""
-    return tuple(name for name in recipe.captions.operator.reads if name not in NOT_SCORES)
+    reads = recipe.captions.operator.reads
+    return tuple(name for name in reads if name not in SAMPLE_COLUMNS and not is_transient(name))
 
 
 def caption_scorers(recipe: ImageRecipe) -> tuple[Operator, ...]:
     """Return the operators that score image-text similarity for new captions, if it is enabled."""
     similarity = recipe.captions.similarity
-    return () if similarity is None else with_encoders([replace(similarity, of="text")])
+    return () if similarity is None else (replace(similarity, of="text"),)
 
 
 def caption_schema(scorers: Sequence[Operator] = ()) -> pa.Schema:

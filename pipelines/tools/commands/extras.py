@@ -45,7 +45,6 @@ BY_WORD = {
     "image_type overlays web_junk edit_similarity image_features encoder transformers",
     "semantic": "cropped semantic learned",
     "ocr": "text_in_image signature subtitles",
-    "vlm": "openai base_url",
     "text": "language web_text",
     "video": "video",
     "download": "downloads",
@@ -66,7 +65,7 @@ LAST_STEP = {
     "run": "train",
 }
 _NAMING_KEYS = ("operators", "operator", "use", "engine", "media", "method", "path")
-_SECTIONS = ("encoder", "cropped", "semantic", "downloads", "base_url", "pdq")
+_SECTIONS = ("encoder", "cropped", "semantic", "downloads", "pdq")
 _NOT_CURATED = ("tokenizer", "tokenize", "pack", "train", "evaluate")
 
 

@@ -15,10 +15,12 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
-from nextscale.operators.vlm.answers import clean_answer, failure
+from nextscale.operators.vlm.answers import failure
+from nextscale.operators.vlm.cleaning import clean_description
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.pool import HAS_PENDING
 from nextscale.pipelines.engine.row_inputs import read_row_inputs, write_row_inputs
 from nextscale.pipelines.engine.tasks import parallel_map
 
@@ -29,18 +31,18 @@ _TEXT_LISTS = ("variants", "transitions")  # These columns list the further text
 def discard_bad_answers(storage: Storage, phase: PhaseSpec, record: TableRecord) -> None:
     """Mark the rows of a table of captions that have a bad answer, and delete these answers.
 
-    The caller must hold the table's lease. After an interruption, the same call finishes the work.
+    The caller must hold the table's lease. After an interruption, any run asks for these rows.
     """
     job = make_job(storage, phase)
-    # An outdated part is left to the next retry.
-    parts = {number: part for number in range(phase.num_parts) if (part := job.current(number))}
-    tasks = [(record.table, part, job.answers(number)) for number, part in parts.items()]
+    # Outdated parts count too, because their unchanged rows would be reused.
+    tasks = [(record.table, part, job.answers_of(part.origin)) for part in record.parts]
     marked = {part.origin: part for part in parallel_map(_mark_part, tasks) if part}
     if not marked:
         return
-    save_record(
-        storage, replace(record, parts=tuple(marked.get(p.origin, p) for p in record.parts))
-    )
+    parts = tuple(marked.get(part.origin, part) for part in record.parts)
+    # Without its fingerprint, the table counts as outdated until a run has asked again.
+    metadata = record.metadata | {HAS_PENDING: True}
+    save_record(storage, replace(record, parts=parts, fingerprint="", metadata=metadata))
 
     tasks = [task for task in tasks if task[1].origin in marked]
     # Several parts may share their other folders, so only one process changes those.
@@ -59,7 +61,9 @@ def _find_bad_answers(table: str, part: Part, answers: StoredAnswers) -> dict[st
     for folder in (answers.folder, *answers.other_folders) if bad else ():
         _, stored = StoredAnswers(answers.storage, folder).read()
         pairs = zip(stored["sample_id"].to_pylist(), stored["text"].to_pylist(), strict=True)
-        is_bad = pa.array([(id_, clean_answer(text)) in bad for id_, text in pairs], pa.bool_())
+        is_bad = pa.array(
+            [(id_, clean_description(text)) in bad for id_, text in pairs], pa.bool_()
+        )
         if pc.any(is_bad).as_py():
             found[folder] = stored.filter(is_bad).select(["id", "sample_id"])
     return found
@@ -74,10 +78,8 @@ def _bad_texts(row: Mapping[str, Any]) -> Iterator[str]:
 def has_bad_answers(storage: Storage, phase: PhaseSpec) -> bool:
     """Return whether any stored answer of a table of captions fails a check."""
     job = make_job(storage, phase)
-    parts = ((number, job.current(number)) for number in range(phase.num_parts))
-    return any(
-        _find_bad_answers(phase.table, part, job.answers(number)) for number, part in parts if part
-    )
+    parts = job.previous.parts if job.previous else ()
+    return any(_find_bad_answers(phase.table, part, job.answers_of(part.origin)) for part in parts)
 
 
 def _mark_part(table: str, part: Part, answers: StoredAnswers) -> Part | None:

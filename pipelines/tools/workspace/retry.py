@@ -11,7 +11,7 @@ answers fail a check count as failed rows of the type ``bad_answer`` (see `bad_a
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeGuard
 
 import pyarrow as pa
@@ -22,6 +22,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import hold
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.operators.operator import Operator
+from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -103,6 +105,8 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
                 if old is not None:
                     discard_bad_answers(storage, table, old)
 
+        if isinstance(table, Phase):
+            table = replace(table, operators=tuple(map(_without_early_stop, table.operators)))
         costs = RunCosts()
         record = materialize(storage, table, choice, costs)
         tried = int(costs.amounts["rows_retried"])
@@ -120,6 +124,13 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
             steps.append("pack")
     run_dag(Run(recipe, run, steps=steps))
     return outcomes
+
+
+def _without_early_stop(operator: Operator) -> Operator:
+    """Let a local model fail all rows. A retry only asks it about those that have failed before."""
+    if isinstance(operator, RequestParameters) and operator.runs_model:
+        return replace(operator, max_unusable=1.0)
+    return operator
 
 
 def _may_ask_again(table: Table, choice: Retry) -> TypeGuard[Phase]:

@@ -4,7 +4,9 @@ import json
 import os
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.vlm.chat_completions import Endpoint, EndpointError, list_models
+from nextscale.operators.vlm.chat_completions import list_models
+from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
+from nextscale.operators.vlm.trial import explain_proxy
 
 API_KEY_VARIABLE = "OPENAI_API_KEY"
 TIMEOUT_S = 30.0
@@ -34,6 +36,8 @@ def describe_server(url: str) -> tuple[tuple[str, ...], str]:
         fix = "start the server, and check that its address ends in /v1"
         if needs_key:
             fix = f"set {API_KEY_VARIABLE} to its key"
+        if isinstance(models, EndpointError) and models.type != "http_401":
+            fix = explain_proxy(url) or fix
         raise ConfigError(f"--server {url} does not list its models ({problem}): {fix}")
 
     lines.append(f"model: {json.dumps(models[0])}")

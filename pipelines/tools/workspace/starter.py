@@ -151,7 +151,9 @@ def _adapt_videos(text: str, options: StarterOptions) -> str:
         return set_value(text, "documents.level", str(options.level))
     if options.server or options.has_captioner:
         variant = _variant("server" if options.server else "captioner")
-        return copy_entries(text, variant, "transitions.operator")
+        text = copy_entries(text, variant, "transitions.operator")
+    if options.server and not options.has_encoder:
+        return remove_entries(text, "transitions.operator.caption_encoder")
     return text
 
 

@@ -17,7 +17,6 @@ import pytest
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.image.pixels import decode
-from nextscale.lab.reinforce import rewards
 from nextscale.lab.reinforce.recipe import RewardSource
 from nextscale.lab.reinforce.reward_operators import RewardOperators
 from nextscale.lab.reinforce.reward_server import create_server
@@ -60,10 +59,7 @@ class Unreliable(BaseHTTPRequestHandler):
         pass
 
 
-def test_only_the_groups_of_failed_requests_lose_their_rewards(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(rewards, "_RETRY_S", 0.01)
+def test_only_the_groups_of_failed_requests_lose_their_rewards() -> None:
     # Each prompt selects a response of the server `Unreliable`.
     prompts = ["good", "nan", "null", "short", "text", "error", "slow"]
     with running(ThreadingHTTPServer(("127.0.0.1", 0), Unreliable)) as url:
@@ -92,13 +88,14 @@ def test_a_run_waits_for_a_server_that_is_restarted(monkeypatch: pytest.MonkeyPa
     stopped.server_close()
     started_servers = []
 
-    def restart(seconds: float) -> None:
+    def restart(*_: object) -> float:
         server = ThreadingHTTPServer(address, Unreliable)  # type: ignore[arg-type]
         Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         started_servers.append(server)
+        return 0.0
 
     # The server starts when the client first waits for it.
-    monkeypatch.setattr(rewards.time, "sleep", restart)
+    monkeypatch.setattr("nextscale.operators.vlm.client._choose_delay_s", restart)
     source = RewardSource(
         base_url=f"http://127.0.0.1:{address[1]}", weights={"a": 1.0}, max_retries=0
     )

@@ -248,7 +248,7 @@ def test_a_rerun_only_sends_the_requests_that_failed(
     [
         {"model": "other"},
         {"prompt": "What is it?"},
-        {"max_tokens": 5},
+        {"max_tokens": 4},  # The stored answer has 5 tokens.
         {"temperature": 0.5},
         {"seed": 1},
         {"seed": None},
@@ -288,7 +288,7 @@ def test_stored_answers_survive_a_crash_on_a_later_row(
         if answered == 3:
             # Parsing the third answer crashes with an error that no handler expects.
             monkeypatch.setattr(
-                "nextscale.operators.vlm.chat_completions.answer_in", lambda body: 1 / 0
+                "nextscale.operators.vlm.chat_completions._valid_count", lambda value: 1 / 0
             )
         return chat_server.answer("A quiet grey harbour.")
 
@@ -471,7 +471,7 @@ def test_a_transient_failure_of_a_better_style_fails_the_row(
 
     def reply(body: dict[str, Any]) -> Any:
         text = replies[asked(body)]
-        return (503, {}, b"busy") if text == "busy" else chat_server.answer(text)
+        return (500, {}, b"busy") if text == "busy" else chat_server.answer(text)
 
     chat_server.default = reply
     without_failure = caption(batch)
@@ -483,7 +483,7 @@ def test_a_transient_failure_of_a_better_style_fails_the_row(
     best_styles = without_failure["style"].to_pylist()
     assert set(best_styles) == {"short", "world"}
     assert error_types(result) == [
-        "http_503" if style == "world" else None for style in best_styles
+        "http_500" if style == "world" else None for style in best_styles
     ]
     for variants in result["variants"].to_pylist():
         assert {v["style"]: v["text"] for v in variants}["short"] == replies["Say it in one line."]
@@ -498,7 +498,7 @@ def test_a_transient_failure_of_a_better_style_fails_the_row(
 
     # A later style is also better than a caption that fails its checks.
     replies |= {"Say it in one line.": "No.", "Use A.": "busy"}
-    assert error_types(caption(batch)) == ["http_503"] * 12
+    assert error_types(caption(batch)) == ["http_500"] * 12
 
 
 def test_a_style_whose_values_are_missing_is_not_drawn(chat_server: Any) -> None:
@@ -572,7 +572,7 @@ def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: Store
     caption = Caption(engine="vllm", model="qwen", styles=STYLES[:2], per_image=2)
     batch = styled(3, [None] * 3, ['{"title": "A"}'] * 3)
 
-    # Each of the three rows has two styles, and thus two (row, key, question) entries.
+    # Each of the three rows has two styles, and thus two (row, question) entries.
     questions = caption.questions(batch)
     assert [row for row, *_ in questions] == [0, 0, 1, 1, 2, 2]
     assert {question.text for *_, question in questions} == {"Say it in one line.", "Use A."}
@@ -580,8 +580,10 @@ def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: Store
     # Row 0 has both answers, row 1 has one, and row 2 has none.
     answers = {
         # Each answer has 3 tokens and a latency of 0.25 s.
-        (batch["sample_id"][row].as_py(), key): Answer(f"{question.text} Yes.", 3, None, None, 0.25)
-        for row, key, question in questions
+        (batch["sample_id"][row].as_py(), question.key): Answer(
+            f"{question.text} Yes.", 3, None, None, 0.25
+        )
+        for row, question in questions
         if row == 0 or (row == 1 and question.text == "Use A.")
     }
     stored.add(answers)
@@ -598,10 +600,13 @@ def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: Store
     assert error_types(caption(twins)) == [None, "not_answered"]
 
     # The key depends on settings that change answers, but not on those that change speed.
-    keys = {key for _, key, _ in questions}
+    keys = {question.key for _, question in questions}
 
     def keys_of(**settings: Any) -> set[str]:
-        return {key for _, key, _ in dataclasses.replace(caption, **settings).questions(batch)}
+        return {
+            question.key
+            for _, question in dataclasses.replace(caption, **settings).questions(batch)
+        }
 
     assert keys_of(engine_kwargs={"gpu_memory_utilization": 0.8}) == keys
     assert keys_of(engine_kwargs={"quantization": "fp8"}).isdisjoint(keys)

@@ -5,8 +5,8 @@ import time
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.vlm.answers import clean_answer
 from nextscale.operators.vlm.caption_checks import check_language, failed_checks
+from nextscale.operators.vlm.cleaning import clean_answer
 from nextscale.operators.vlm.prompt import read_prompt
 
 GOOD = "A red motorcycle stands in a garage, in front of shelves full of boxes."

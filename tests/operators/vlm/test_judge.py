@@ -103,13 +103,13 @@ def test_an_unreadable_answer_fails_its_row_and_is_asked_again(
     assert len(chat_server.requests) == 2
 
 
-def test_an_endpoint_that_is_unavailable_fails_rows_without_scores(chat_server: Any) -> None:
-    chat_server.default = lambda body: (503, {}, b"busy")
+def test_a_failed_request_leaves_its_row_without_scores(chat_server: Any) -> None:
+    chat_server.default = lambda body: (500, {}, b"broken")
     table = judge(chat_server)(pairs(3))
 
     # The last row of `pairs` keeps its earlier error "truncated".
     assert [error["type"] for error in table["error"].to_pylist()] == [
-        *["http_503"] * 2,
+        *["http_500"] * 2,
         "truncated",
     ]
     assert table["edit_followed"].null_count == 3

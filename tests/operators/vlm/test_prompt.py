@@ -36,6 +36,7 @@ def test_included_prompts_are_valid() -> None:
     assert {name: columns_of(text) for name, text in texts.items()} == {
         "caption.txt": (),
         "caption_clip.txt": (),
+        "describe_clip.txt": (),
         "describe.txt": (),
         "describe_short.txt": (),
         "describe_detailed.txt": (),

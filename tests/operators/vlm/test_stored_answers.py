@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.store.storage import Storage
@@ -18,14 +19,13 @@ def test_answers_are_found_by_sample_and_merged(tmp_path: Path) -> None:
     first.add({("a", "k"): Answer("A.", 2, "stop", 7, 0.1), ("a", "l"): Answer("", None, None)})
     first.add({})
     second.add({("a", "k"): Answer("Later.", 1, None), ("b", "k"): Answer("B.", 1, None)})
-    assert first.find(["a"]).keys() == {("a", "k"), ("a", "l")}
+    assert first.find(["a"])["a"].keys() == {"k", "l"}
 
     # The second round reads the merged file, which must contain the same answers.
     for _ in range(2):
         names, rows = StoredAnswers(storage, first.folder).read()
 
-        # The string "ab" stands for the sample ids "a" and "b".
-        expected = set(first.find("ab")) | set(second.find("ab"))
+        expected = {("a", "k"), ("a", "l"), ("b", "k")}
         assert {*zip(rows["sample_id"].to_pylist(), rows["key"].to_pylist(), strict=True)} == (
             expected
         )
@@ -39,7 +39,7 @@ def test_answers_are_found_by_sample_and_merged(tmp_path: Path) -> None:
     for _ in range(2):
         merge_answers(other_part, [first], pa.chunked_array([["b", "c"]]))
         assert StoredAnswers(storage, other_part.folder).find("abc") == {
-            ("b", "k"): Answer("B.", 1, None)
+            "b": {"k": Answer("B.", 1, None)}
         }
     assert len(storage.names(other_part.folder)) == 1
 
@@ -65,3 +65,10 @@ def test_files_are_merged_while_another_process_reads_them(
 
     # The reader still finds the answers of all three samples "a", "b" and "c".
     assert len(StoredAnswers(storage, answers.folder).find("abc")) == 3
+
+
+def test_a_file_without_the_limit_of_tokens_is_read(tmp_path: Path) -> None:
+    answers = StoredAnswers(Storage(str(tmp_path)), "responses")
+    path = tmp_path / answers.add({("a", "k"): Answer("A.", 2, "stop", max_tokens=9)})
+    pq.write_table(pq.read_table(path).drop_columns("max_tokens"), path)
+    assert answers.find(["a"])["a"]["k"].max_tokens is None

@@ -222,7 +222,9 @@ def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
     # The first two clips need a caption, because "GOPR0042" is junk. The last has no frames.
     batch = rows([*clips, clip()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}')
     prompt = "Caption this shot of {metadata.title}."
-    result = endpoint(server, caption_prompt=prompt, between_frames=between_frames)(batch)
+    result = endpoint(
+        server, caption_prompt=prompt, between_frames=between_frames, caption_frames=1
+    )(batch)
     assert error_types(result) == [None] * 4
     assert result["text"].to_pylist() == ["A bridge of [30].", "A bridge of [40].", "A cat.", None]
     assert result["engine"].to_pylist() == ["openai", "openai", "given", None]
@@ -233,6 +235,14 @@ def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
     assert result["num_tokens"].to_pylist() == [9 if between_frames else 3, 3, None, None]
     prompts = [request["messages"][0]["content"][-1]["text"] for request in server.requests]
     assert prompts.count("Caption this shot of Up.") == 2
+
+
+def test_a_caption_is_written_from_the_selected_frames_in_their_order(server: Any) -> None:
+    server.default = lambda body: server.answer(f"A bridge of {widths(body)}.")
+    clips = [clip(*(frame(0, 30 + n) for n in range(count))) for count in (2, 5)]
+    operator = endpoint(server, caption_prompt="describe_clip.txt", caption_frames=3)
+    texts = operator(rows(clips))["text"].to_pylist()
+    assert texts == ["A bridge of [30, 31].", "A bridge of [30, 32, 34]."]
 
 
 def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) -> None:
@@ -249,6 +259,7 @@ def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) ->
     assert result["text"].to_pylist() == ["A red car.", None, None, None]
     assert result["checks"].to_pylist() == [[], [], None, None]
     assert result["engine"].to_pylist() == ["openai", None, None, None]
+    assert result["variants"][1].as_py()[0]["checks"] == ["truncated"]
 
 
 def test_the_checks_of_a_clip_combine_the_checks_of_its_transitions(server: Any) -> None:
@@ -287,7 +298,7 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     """The width of the first frame selects the server's reply, and None makes the server hang."""
     server.default = lambda body: {
         31: (400, {}, b"too odd"),
-        32: (503, {}, b"down"),
+        32: (500, {}, b"down"),
         33: (200, {}, b"garbage"),
         34: None,
     }.get(widths(body)[0], server.answer(SAID))
@@ -301,7 +312,7 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     assert error_types(result) == [
         None,
         "http_400",
-        "http_503",
+        "http_500",
         "bad_response",
         "timeout",
         "unknown_format",
@@ -312,7 +323,7 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     assert texts(result) == [[SAID, SAID], *[[None, SAID]] * 4, None, None, None]
     failed = result["transitions"][2].as_py()[0]["error"]
     assert failed == result["error"][2].as_py()
-    assert (failed["stage"], failed["message"]) == ("caption", "HTTP 503: down")
+    assert (failed["stage"], failed["message"]) == ("caption", "HTTP 500: down")
     assert [text is None for text in result["engine"].to_pylist()] == [False, *[True] * 7]
 
 

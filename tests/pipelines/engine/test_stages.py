@@ -23,6 +23,7 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import FunctionOperator, with_encoders
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.web.web_images import WebImages
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.on_ray import _units_per_batch
@@ -221,7 +222,7 @@ def test_pools_are_sized_from_the_session_unless_their_sizes_are_set(monkeypatch
     assert workers(WebImages(aesthetics=Aesthetics()), **low_memory) == (4, 0, 0)
 
     # With an endpoint, `workers` limits the CPU workers, which send the requests.
-    client = Caption(engine="openai", base_url="http://localhost:1/v1", model="a")
+    client = GenerateImages(base_url="http://localhost:1/v1", model="a")
     assert size_pool("phase", Pool(workers=3), (client, Aesthetics())).cpu_workers == 3
     # Units are large if the GPU receives small inputs, and not decoded images.
     assert size_pool("phase", Pool(), (Probe(), Aesthetics())).pool.unit_rows == 1024
@@ -233,6 +234,9 @@ def test_pools_are_sized_from_the_session_unless_their_sizes_are_set(monkeypatch
     # A custom function gets no GPU by default, and a client of an endpoint gets one worker.
     assert workers(FunctionOperator("math:sin", {"a": "int8"}), **low_memory) == (4, 0, 0)
     assert workers(client) == (1, 0, 0)
+    # A model's texts have arrived before the phase starts, so its workers send nothing.
+    caption = Caption(engine="openai", base_url="http://localhost:1/v1", model="a")
+    assert workers(caption, **low_memory) == (4, 0, 0)
 
 
 @pytest.mark.parametrize("unit_rows", [64, 256])

@@ -91,6 +91,9 @@ class LocalDataset:
     def schema(self, fetch_if_missing):
         return SimpleNamespace(base_schema=self.rows.schema)
 
+    def repartition(self, target_num_rows_per_block):
+        return self
+
     def map_batches(self, function, fn_constructor_args=None, num_gpus=0, **_):
         name = function.__name__
         with simulate_gpu() if num_gpus else nullcontext() as transfers:

@@ -178,7 +178,7 @@ def test_operators_share_their_encoder(photos, model, monkeypatch):
     ]
 
 
-SERVER = {"engine": "openai", "base_url": "http://127.0.0.1:9/v1", "model": "m"}
+SERVER = {"engine": "openai", "base_url": "http://127.0.0.1:9/v1", "model": "m", "wait_s": 0}
 IMAGES = {"bytes": [b""], "sample_id": ["a"], "text": ["A cat."]}
 DOCUMENTS = {"doc_id": ["a"], "task": ["t2i"], "source": ["a"], "segments": [b"pickled"]}
 LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
@@ -225,8 +225,8 @@ LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
         (IMAGES, "add_ids", [], "no column `path`"),
         (IMAGES, "resample", [{"share": 0.5}], "no column `topic`"),
         (IMAGES, "resample", [{"target": {"a": 1}, "max_repeats": 2}], "only recipes repeat rows"),
-        (IMAGES, "recaption_images", [SERVER], "does not answer"),
-        (IMAGES, "recaption_images", [{"engine": "vllm", "model": "m"}], "use the engine openai"),
+        (IMAGES, "recaption_images", [SERVER], "fails a test request"),
+        (IMAGES, "recaption_images", [SERVER | {"ask": False}], "`ask: false`"),
         (IMAGES, "recaption_clips", [{"engine": "given"}], "no column `caption`"),
         (
             IMAGES | {"sample_id": [1]},

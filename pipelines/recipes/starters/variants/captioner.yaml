@@ -24,5 +24,8 @@ transitions:
     model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct  # Its 2 GB are downloaded once.
     caption_encoder:               # Drops the captions that do not fit the frames.
       model: google/siglip2-base-patch16-224
+    min_match: 0.06                # A small model often invents things, so this limit is strict.
     caption_prompt: caption_clip.txt
+    caption_frames: 1
+    max_tokens: 120
     between_frames: false          # `true` adds texts between the frames. Small models invent them.

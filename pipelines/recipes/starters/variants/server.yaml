@@ -13,4 +13,6 @@ transitions:
     engine: openai                 # Writes the missing captions, and the texts between frames.
     base_url: http://localhost:8000/v1
     model: Qwen/Qwen3-VL-8B-Instruct
-    caption_prompt: caption_clip.txt
+    caption_prompt: describe_clip.txt
+    caption_encoder:               # Finds the texts that do not fit their frames.
+      model: google/siglip2-base-patch16-224

@@ -28,8 +28,8 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import padded_fraction
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
+from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import copy_answers
-from nextscale.pipelines.checks.endpoints import vllm_engines
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.one_pass import choose_followers
@@ -44,7 +44,6 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibra
 from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
 from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.pack.spec import PackPhase
-from nextscale.pipelines.stages.recaption.vllm_engine import engine_gpus, phase_cpus
 from nextscale.pipelines.stages.score.fitted.fitted_table import FittedTable
 from nextscale.pipelines.tools.workspace.estimate import at_scale
 from nextscale.pipelines.tools.workspace.estimate.sample import (
@@ -68,6 +67,7 @@ ROWS = 500  # The default size of the sample.
 SLOW_ROWS = 64  # The default size if tokenizing one row takes seconds.
 BATCHES = 8  # Each phase divides the sample into at least this many batches.
 MIN_BATCHES_PER_WORKER = 4
+VLLM_SLOTS = 256  # An engine is assumed to work on at most this many requests at once.
 GPU_ROWS_PER_S = 1_000  # Without a GPU to measure, the cores per GPU refer to this round speed.
 Units = tuple[tuple[float, str], ...]
 """The size and the suffix of each unit of measurement, the largest first."""
@@ -224,6 +224,11 @@ def _describe_workers(phase: PhaseEstimate) -> Iterator[str]:
     if phase.followers:
         yield f"the time of {phase.table} includes {', '.join(phase.followers)}, in the same pass"
     # Element 0 of each array is the point estimate.
+    if phase.answer_s[0]:
+        yield (
+            f"the answers for {phase.table} take {format_range(phase.answer_s, TIME)} in total: "
+            "divide this by the number of requests that your server works on at once"
+        )
     if phase.gpu_s[0]:
         cores = math.ceil(phase.cpu_s[0] / phase.gpu_s[0])
         yield f"{phase.table} needs about {cores:,} CPU cores per GPU, or the GPUs wait"
@@ -352,7 +357,7 @@ def _measure_phase(
     tables = tuple(follower.phase.table for follower in followers)
     scaled = replace(scaled, requests=requests, followers=tables)
     if units:
-        scaled = _add_times(recipe, full_phase, units, scaled)
+        scaled = _add_times(full_phase, units, scaled)
     return record, scaled
 
 
@@ -416,11 +421,13 @@ def _measure_rows(rows: pa.Table, file_bytes: int) -> dict[str, Floats]:
     measured["failed"] = np.array([type_ not in (None, *REJECTIONS) for type_ in types])
 
     if "prompt_hash" in rows.column_names:  # The table contains answers of a VLM.
+        # The variants of a clip only have a dropped caption, which its totals include.
+        has_variants = "transitions" not in rows.column_names
         columns = {"variants", *VLM_NUMBERS.values()} & set(rows.column_names)
         answers_per_row = []
         for row in rows.select(sorted(columns)).to_pylist():
             # Without variants, the row has the totals, which include the transitions of a clip.
-            answers_per_row.append(row["variants"] or [row])
+            answers_per_row.append(row["variants"] if has_variants and row["variants"] else [row])
         for name, column in VLM_NUMBERS.items():
             measured[name] = np.array([_sum_column(answers, column) for answers in answers_per_row])
     return measured
@@ -432,7 +439,7 @@ def _sum_column(answers: list[dict[str, Any]], column: str) -> float:
 
 
 def _add_times(
-    recipe: Recipe, phase: PhaseSpec, units: list[dict[str, Any]], estimate: PhaseEstimate
+    phase: PhaseSpec, units: list[dict[str, Any]], estimate: PhaseEstimate
 ) -> PhaseEstimate:
     """Return the estimate with the CPU and GPU seconds of the phase's workers and vLLM engines.
 
@@ -474,12 +481,13 @@ def _add_times(
         device_row_s *= 1 - float(np.median([padded_fraction(unit["used"]) for unit in units]))
         gpu_s = estimate.rows * device_row_s * (pool.num_gpus or 0)
 
-    for caption, vllm in vllm_engines(recipe, phase.operators):
-        # Requests overlap, so their summed latency (`answer_s`) is divided by the concurrency.
-        concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))
-        engine_s = estimate.answer_s / concurrency
-        cpu_s = cpu_s + engine_s / vllm.engines * phase_cpus(caption, vllm)
-        gpu_s = gpu_s + engine_s * engine_gpus(caption)
+    for operator in phase.operators:
+        if isinstance(operator, RequestParameters) and operator.engine == "vllm":
+            # Requests overlap, so their summed latency (`answer_s`) is divided by the concurrency.
+            concurrency = min(VLLM_SLOTS, max(1, rows.sum() / operator.engines))
+            engine_s = estimate.answer_s / concurrency
+            cpu_s = cpu_s + engine_s
+            gpu_s = gpu_s + engine_s * operator.gpus_per_engine
     return replace(estimate, cpu_s=cpu_s, gpu_s=gpu_s)
 
 

@@ -34,6 +34,7 @@ from nextscale.pipelines.stages.recaption.images import caption_phase
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
+from tests.chat_server import chat_server
 
 TableAction = Callable[[Storage, Phase], TableRecord]
 SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"
@@ -91,14 +92,15 @@ def test_hostile_answers_are_treated_as_plain_text(
     caption = openai(url, max_retries=0)
     captions = caption_all(recipe, materialize, operator=caption)
     con = catalog.connect(recipe.storage)
-    texts = con.execute("SELECT text FROM captions WHERE error IS NULL").fetchall()
+    # An answer that has given way to the given caption is the first variant.
+    query = "SELECT coalesce(variants[1].text, text), coalesce(variants[1].checks, checks)"
+    checks = dict(con.execute(f"{query} FROM captions WHERE error IS NULL").fetchall())
 
     # The texts are stored unchanged, except for lone surrogates and surrounding spaces.
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
-    assert {text for (text,) in texts} == expected
+    assert set(checks) == expected
 
     # The checks flag unusable texts, and the two bad responses become errors.
-    checks = dict(con.execute("SELECT text, checks FROM captions WHERE error IS NULL").fetchall())
     assert checks[""] == ["empty"]
     assert "markup" in checks[SCRIPT]
     assert "too_long" in checks["x" * 1_000_000]
@@ -120,7 +122,10 @@ def test_hostile_answers_are_treated_as_plain_text(
         "SELECT list_filter(segments, lambda s: s.kind = 'text')[1].text FROM documents "
         "WHERE error IS NULL"
     )
-    assert {text for (text,) in segments.fetchall()} <= expected
+    texts = {text for (text,) in segments.fetchall()}
+    given = {text for (text,) in con.execute("SELECT caption FROM samples").fetchall()}
+    assert texts - given
+    assert texts - given <= expected
     page = Path(write_report(recipe)).read_text(encoding="utf-8")
     assert "&lt;script&gt;document.title" in page
     assert "<script>document" not in page
@@ -143,9 +148,14 @@ def test_caption_rules_decide_which_samples_become_documents(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
-    answers += [f"A quiet grey harbour{' by night' * n}." for n in range(4)]
+    answers += [f"Das ist ein Hafen{' in der Nacht' * n}." for n in range(4)]
     answers += ["I'm sorry, but I can't help with that.", (400, b"no")]
-    captions: Any = {"operator": openai(url), "similarity": TextSimilarity(), "rules": RULES}
+    # The English given captions fail too, so that they do not replace the refusal.
+    captions: Any = {
+        "operator": openai(url, language="de"),
+        "similarity": TextSimilarity(),
+        "rules": RULES,
+    }
     check_rules(dataclasses.replace(recipe, captions=Captions(**captions)))
     caption_all(recipe, materialize, **captions)
 
@@ -226,9 +236,12 @@ def test_a_judge_is_checked_first_feeds_rules_and_loses_forgotten_answers(
     recipe = dataclasses.replace(recipe, scores=(*recipe.scores, group), decide=rules)
 
     # The check fails if the endpoint does not know the model.
-    answers[:] = [(404, b"unknown model")]
-    with pytest.raises(ConfigError, match="does not answer for model `m`"):
-        check(recipe)
+    with chat_server(lambda _: (404, b"unknown model"), hides_trials=False) as other_url:
+        other = dataclasses.replace(
+            group, operators=(dataclasses.replace(judge, base_url=other_url),)
+        )
+        with pytest.raises(ConfigError, match="does not list the model `m`"):
+            check(dataclasses.replace(recipe, scores=(*recipe.scores[:-1], other)))
 
     # The rule uses the judge's column, and an unreadable answer fails its sample.
     answers[:] = ['{"reasons": "sharp", "clear": 5}', '{"reasons": "dark", "clear": 2}', "I refuse"]
@@ -301,6 +314,7 @@ def test_images_are_generated_from_a_table_of_captions(
     with pytest.raises(ConfigError, match=r"cannot have both `downloads` and `generate`"):
         build_recipe(tree | {"downloads": {}})
     unreachable = tree | {"workspace": str(tmp_path / "new")}
-    unreachable["generate"] = {"operator": {"base_url": "http://127.0.0.1:9/v1", "model": "m"}}
-    with pytest.raises(ConfigError, match=r"endpoint http://127.0.0.1:9/v1: cannot connect"):
+    operator = {"base_url": "http://127.0.0.1:9/v1", "model": "m", "wait_s": 0}
+    unreachable["generate"] = {"operator": operator}
+    with pytest.raises(ConfigError, match=r":9/v1 fails a test request \(cannot connect"):
         check(build_recipe(unreachable))  # type: ignore[arg-type]

@@ -107,8 +107,9 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
         curate_here(recipe)
         assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [WRITTEN], "2.png": [WRITTEN]}
         assert len(requests) == 2
-        # The summary has only its first line, so it does not report any missing captions.
-        assert len(loss_lines(recipe)) == 1
+        # The summary does not report any missing captions.
+        [_, remark] = loss_lines(recipe)
+        assert "are not compared with their images" in remark
 
         # A new given caption replaces the model's caption without a request.
         Path("data/2.txt").write_text("A quilt")

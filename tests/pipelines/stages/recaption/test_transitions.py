@@ -323,7 +323,7 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     settings, answers = endpoint
     settings |= {"concurrency": 1, "max_retries": 0}
     # The fourth and the fifth request fail. All later requests succeed.
-    answers += [ANSWER, ANSWER, ANSWER, (503, b"down"), (400, b"refused")]
+    answers += [ANSWER, ANSWER, ANSWER, (500, b"down"), (400, b"refused")]
     phase = clips.transitions(**settings)
     first_captions = materialize(clips.storage, phase)
     old_parts = rows_of(clips.storage, first_captions)
@@ -332,7 +332,7 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     }
     # The error `timeout` comes from the frames, and the other errors come from requests.
     failed_request_ids = {id_ for id_, type_ in error_types.items() if type_ != "timeout"}
-    assert sorted(error_types[id_] for id_ in failed_request_ids) == ["http_400", "http_503"]
+    assert sorted(error_types[id_] for id_ in failed_request_ids) == ["http_400", "http_500"]
     documents = clips.documents(first_captions)
     document_record = materialize(clips.storage, documents)
     assert sum(part.num_failed for part in document_record.parts) == len(error_types)
@@ -409,7 +409,7 @@ def test_a_clip_with_too_few_frames_gets_a_caption_but_no_document(clips: Clips)
     clips.frames = write(storage, clips.frames.table, FRAMES, parts)
 
     # The first request fails, so one clip only gets its caption in the retry.
-    failures = [(503, b"down")]
+    failures = [(500, b"down")]
     with chat_server(lambda _: failures.pop() if failures else (200, completion(ANSWER))) as url:
         model = {"engine": "openai", "base_url": url, "model": "m", "max_retries": 0}
         phase = clips.transitions(**model, caption_prompt="caption_clip.txt", between_frames=False)

@@ -229,7 +229,7 @@ def test_too_few_resources_stop_the_run_at_once(capsys, recipe, ray_session):
 def test_an_endpoint_that_does_not_answer_stops_the_run(capsys, recipe):
     # No server listens on port 9.
     operator = {"engine": "openai", "base_url": "http://127.0.0.1:9/v1", "model": "vlm"}
-    message = error_of(capsys, "curate", recipe(captions={"operator": operator}))
+    message = error_of(capsys, "curate", recipe(captions={"operator": operator | {"wait_s": 0}}))
     assert "http://127.0.0.1:9/v1" in message
 
 

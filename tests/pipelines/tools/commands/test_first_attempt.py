@@ -18,7 +18,7 @@ from nextscale.packing.embedding import initial_vectors
 from nextscale.pipelines.stages.pack.write_packs import code_dim_of, codebook_of
 from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.reports.report import write_report
-from tests.chat_server import chat_server, completion
+from tests.chat_server import chat_server, completion, width_of_image
 from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, select
 
 
@@ -132,26 +132,34 @@ def test_init_explains_what_the_paper_needs(arguments, advice):
 
 @pytest.mark.usefixtures("siglip2", "sd_vae")
 def test_two_commands_turn_images_into_packs_with_the_steps_of_the_paper():
-    for name in ("astronaut", "chelsea", "coffee", "rocket"):
+    captions = {
+        100: "An astronaut in an orange suit smiles in front of a flag.",
+        101: "A tabby cat with green eyes looks past the camera.",
+        102: "A cup of coffee stands on a red saucer, with a spoon beside it.",
+        103: "A rocket stands between towers on its launch pad at dusk.",
+    }
+    for width, name in zip(captions, ("astronaut", "chelsea", "coffee", "rocket"), strict=True):
         image = Image.fromarray(getattr(skimage.data, name)())
         Path("small").mkdir(exist_ok=True)
-        image.resize((100, 100)).save(f"small/{name}.png")
+        image.resize((width, 100)).save(f"small/{name}.png")
         Path(f"small/{name}.txt").write_text("This alt text must be replaced.")
 
-    caption = "A detailed description of a photograph, which a server has written."
-    with chat_server(lambda _: (200, completion(caption))) as url:
+    with chat_server(lambda request: (200, completion(captions[width_of_image(request)]))) as url:
         command("init", "images", "small", "--paper", "--server", url)
         command("pack", "images.yaml")
 
     recipe = nextscale.load_recipe("images.yaml")
     assert recipe.decide.balance is not None
-    assert select("SELECT DISTINCT text FROM captions", recipe.workspace) == [caption]
+    query = "SELECT width, text FROM captions JOIN results USING (sample_id)"
+    rows = select(query, recipe.workspace)
+    assert len(rows) >= 3
+    assert dict(rows).items() <= captions.items()
     assert select("SELECT DISTINCT pack_set FROM packs", recipe.workspace) == ["images-64"]
     assert train_config(recipe).scale_alpha == 0.9
 
     # The report shows each caption next to the one that it has replaced.
     page = Path(write_report(recipe)).read_text()
-    assert re.search(rf"must be replaced\.</td>\s*<td[^>]*>{caption}", page)
+    assert re.search(rf"must be replaced\.</td>\s*<td[^>]*>{captions[101]}", page)
 
 
 @pytest.mark.usefixtures("siglip2")

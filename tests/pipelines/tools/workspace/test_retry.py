@@ -30,6 +30,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
 from nextscale.pipelines.decisions.rules import Rule
@@ -291,8 +292,6 @@ class Endpoint:
     requests: list[str] = field(default_factory=list)
 
     def respond(self, request: Any) -> tuple[int, bytes]:
-        if request["max_tokens"] == 1:  # This is the check before a run.
-            return 429, b"{}"
         name = hashlib.sha256(json.dumps(request).encode()).hexdigest()
         if len(self.requests) >= self.max_answers:
             self.has_ended.wait()
@@ -355,8 +354,11 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
             cwd=Path(__file__).parents[4],
         )
     deadline = time.monotonic() + 120
-    unit_pattern = "captions/photos/_units/*/*.pq"
-    while len(list(workspace.glob(unit_pattern))) < 2:
+
+    def count_answers() -> int:
+        return len(StoredAnswers(recipe.storage, "responses").read()[1])
+
+    while count_answers() < 3 + 2:
         assert driver.poll() is None, (tmp_path / "driver.log").read_text()
         assert time.monotonic() < deadline, (tmp_path / "driver.log").read_text()
         time.sleep(0.02)
@@ -365,7 +367,7 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     time.sleep(1)  # The driver's workers need time to stop.
 
     # The previous version of the table is still in use.
-    num_stored = len(list(workspace.glob(unit_pattern)))
+    num_stored = count_answers() - 3
     assert num_stored == 2
     curate(recipe)
     assert {r.table: r for r in catalog.records(recipe.storage)} == before
@@ -378,7 +380,7 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     # Only failed rows were requested, and stored answers were not requested again.
     assert set(endpoint.requests) == failed_requests
     assert len(endpoint.requests) - num_requests == 5 - num_stored
-    assert not list(workspace.glob(unit_pattern))
+    assert not list(workspace.glob("captions/photos/_units/**/*.pq"))
 
     # The result equals that of a new workspace in which no request failed.
     fresh = captioned_recipe(tmp_path / "fresh", photos, endpoint.url)

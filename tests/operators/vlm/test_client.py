@@ -3,35 +3,40 @@
 import asyncio
 import itertools
 import socket
-import threading
 import time
-from collections import deque
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ServerUnavailableError
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.vlm import client
 from nextscale.operators.vlm.caption import Caption
-from nextscale.operators.vlm.chat_completions import (
-    Endpoint,
-    EndpointError,
-    ask_all,
-    check_endpoint,
-)
-from nextscale.operators.vlm.concurrency import AdaptiveLimit
+from nextscale.operators.vlm.chat_completions import probe_request, read_completion
+from nextscale.operators.vlm.client import Client, Request, send_all
+from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
+from nextscale.operators.vlm.request import Question
 from nextscale.operators.vlm.stored_answers import Answer
+from nextscale.operators.vlm.trial import draw_image, try_servers
+from tests.chat_server import completion
+from tests.simulated_server import SimulatedServer
 
 REQUEST = {"model": "seer", "messages": [{"role": "user", "content": "What is it?"}]}
 HARBOUR = Answer("A quiet grey harbour.", 5, "stop", 7)
+PROBE = probe_request(Question("", (draw_image(0),), {}))
+
+
+def chat(text: str = "What is it?") -> Request[Answer]:
+    body = REQUEST | {"messages": [{"role": "user", "content": text}]}
+    return Request("/chat/completions", body, read_completion)
 
 
 def ask(server: Any, count: int = 1, **settings: Any) -> list[Answer | EndpointError]:
     endpoint = Endpoint(base_url=server.url, **{"timeout_s": 30.0, **settings})
-    return list(ask_all(endpoint, {str(i): REQUEST for i in range(count)}).values())
+    return send_all(endpoint, [chat()] * count, PROBE)
 
 
 def failure(server: Any, **settings: Any) -> tuple[str, str]:
@@ -68,8 +73,8 @@ def test_transient_failures_are_retried(chat_server: Any, status: int) -> None:
 
 
 def test_the_last_failure_is_reported(chat_server: Any) -> None:
-    chat_server.default = lambda body: (503, {}, b"<h1>over\ncapacity</h1>")
-    assert failure(chat_server, max_retries=2) == ("http_503", "HTTP 503: <h1>over capacity</h1>")
+    chat_server.default = lambda body: (500, {}, b"<h1>over\ncapacity</h1>")
+    assert failure(chat_server, max_retries=2) == ("http_500", "HTTP 500: <h1>over capacity</h1>")
 
     # These are the first attempt and two retries.
     assert len(chat_server.requests) == 3
@@ -110,11 +115,49 @@ def test_a_hanging_endpoint_times_out(chat_server: Any) -> None:
     )
 
 
-def test_an_unreachable_server_is_a_connection_error() -> None:
-    endpoint = Endpoint(base_url=f"http://127.0.0.1:{free_port()}/v1", max_retries=1)
-    error = ask_all(endpoint, {"a": REQUEST})["a"]
-    assert isinstance(error, EndpointError)
-    assert error.type == "connection"
+def test_an_unreachable_server_fails_no_request() -> None:
+    endpoint = Endpoint(base_url=f"http://127.0.0.1:{free_port()}/v1", wait_s=0.1)
+    # There are more requests than the queue holds, so `submit` must raise too.
+    with pytest.raises(ServerUnavailableError, match="cannot connect"):
+        send_all(endpoint, [chat()] * 2 * client.MAX_QUEUED, PROBE)
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_a_busy_server_fails_no_request(chat_server: Any, status: int) -> None:
+    chat_server.replies = [(status, {}, b"busy")] * 4
+    assert ask(chat_server, max_retries=0) == [HARBOUR]
+    chat_server.default = lambda body: (status, {}, b"quota")
+    with pytest.raises(ServerUnavailableError, match="quota"):
+        ask(chat_server, wait_s=0.1)
+
+
+def test_a_request_that_is_always_refused_does_not_block_the_run(
+    chat_server: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(client, "MAX_DELAY_S", 0.001)
+    chat_server.default = lambda body: (429, {}, b"too large for the tokens per minute")
+    assert failure(chat_server, max_retries=1)[0] == "http_429"
+    assert len(chat_server.requests) == client.MAX_REFUSALS + 2
+
+
+@pytest.mark.parametrize("status", [400, 401, 404, 500, 502])
+def test_an_error_that_the_probe_gets_too_is_an_outage(status: int, monkeypatch: Any) -> None:
+    monkeypatch.setattr(client, "FIRST_DELAY_S", 0.001)
+    replies = iter([(200, completion("First.")), *[(status, b"no model")] * 5])
+    with SimulatedServer(lambda _: next(replies, (200, completion("Later.")))).serving() as server:
+        answers = ask(server, 2, max_retries=0)
+    assert [answer.text for answer in answers] == ["First.", "Later."]
+
+
+def test_only_the_request_that_ends_the_server_fails(monkeypatch: Any) -> None:
+    monkeypatch.setattr(client, "FIRST_DELAY_S", 0.001)
+    server = SimulatedServer(lambda _: (200, completion("Fine.")), restart_s=0.05)
+    server.draw_latency_s = lambda: 0.01
+    server.draw_fault = lambda body: "restart" if body["messages"][0]["content"] == "40" else None
+    with server.serving():
+        results = send_all(Endpoint(base_url=server.url), [chat(str(n)) for n in range(80)], PROBE)
+    assert [n for n, result in enumerate(results) if isinstance(result, EndpointError)] == [40]
+    assert server.counts["restart"] == client.MAX_OUTAGES
 
 
 @pytest.mark.parametrize(
@@ -188,29 +231,17 @@ def test_concurrency_is_limited_and_answers_keep_their_keys(chat_server: Any) ->
     request_numbers = itertools.count(1)
 
     def slow(body: dict[str, Any]) -> Any:
-        # The first two answers raise the client's limit from 1 to 3.
-        if next(request_numbers) > 2:
+        # The first answers raise the client's limit from 1 to 3.
+        if next(request_numbers) > 4:
             wait_for_overlap(chat_server, 3)
         time.sleep(0.05)
         return chat_server.answer(body["messages"][0]["content"])
 
     chat_server.default = slow
-    requests = {
-        f"key {i}": {"model": "seer", "messages": [{"role": "user", "content": f"text {i}"}]}
-        for i in range(20)
-    }
-    stored: list[str] = []
-
-    # The callback receives each answer, and its return value becomes the result.
-    def store(key: str, answer: Answer) -> Answer:
-        stored.append(key)
-        return Answer(f"stored {answer.text}", None, None)
-
-    results = ask_all(Endpoint(base_url=chat_server.url, concurrency=3), requests, store)
-    expected = {f"key {i}": Answer(f"stored text {i}", None, None) for i in range(20)}
-    assert results == expected
+    endpoint = Endpoint(base_url=chat_server.url, concurrency=3)
+    results = send_all(endpoint, [chat(f"text {i}") for i in range(20)], PROBE)
+    assert [answer.text for answer in results] == [f"text {i}" for i in range(20)]
     assert chat_server.most_at_once == 3
-    assert sorted(stored) == sorted(requests)
 
 
 def test_requests_work_inside_a_running_event_loop(chat_server: Any) -> None:
@@ -219,15 +250,13 @@ def test_requests_work_inside_a_running_event_loop(chat_server: Any) -> None:
 
     assert asyncio.run(caller()) == [HARBOUR] * 3
 
-    # An exception in the callback reaches the caller.
-    async def failing() -> None:
-        def store(key: str, answer: Answer) -> Answer:
-            raise OSError("disk full")
 
-        ask_all(Endpoint(base_url=chat_server.url), {"a": REQUEST, "b": REQUEST}, store)
-
-    with pytest.raises(OSError, match="disk full"):
-        asyncio.run(failing())
+def test_an_exception_in_a_callback_ends_all_requests(chat_server: Any) -> None:
+    with Client(Endpoint(base_url=chat_server.url, concurrency=1), PROBE) as sender:
+        with pytest.raises(ZeroDivisionError):
+            sender.submit(chat(), lambda _: 1 / 0).result()
+        with pytest.raises(ZeroDivisionError):
+            sender.submit(chat())
 
 
 def test_the_key_is_sent_and_never_shown(chat_server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -242,7 +271,7 @@ def test_the_key_is_sent_and_never_shown(chat_server: Any, monkeypatch: pytest.M
     assert chat_server.headers[0]["authorization"] == "Bearer sk-secret"
     chat_server.replies = [(403, {}, b"wrong key: sk-secret"), (200, {}, b"sk-secret")]
     assert failure(chat_server, api_key_env="SEER_KEY")[1] == "HTTP 403: wrong key: ***"
-    assert failure(chat_server, api_key_env="SEER_KEY")[1] == "not a chat completion: ***"
+    assert failure(chat_server, api_key_env="SEER_KEY")[1] == "not JSON: ***"
 
     # A key that is empty or not valid in a header is refused.
     for value in ("", "schlüssel", "a\nb"):
@@ -281,59 +310,12 @@ def test_an_invalid_address_is_refused_and_not_shown(url: str) -> None:
     assert url not in str(caught.value)
 
 
-# --- the check before a run ----------------------------------------------------------------------
-
-
-def test_check_passes_for_an_endpoint_that_answers_or_is_busy(chat_server: Any) -> None:
-    check_endpoint(chat_server.url + "/", "seer")
-
-    # The check asks for only one token.
-    assert chat_server.requests[0]["max_tokens"] == 1
-
-    # A busy server, which replies with HTTP 429, also passes.
-    chat_server.replies = [(429, {}, b"")]
-    check_endpoint(chat_server.url, "seer")
-
-
-@pytest.mark.parametrize(
-    ("reply", "message"),
-    [
-        ((404, {}, b"no such model"), r"model `seer`: HTTP 404: no such model. Check `model`"),
-        ((401, {}, b"no"), r"HTTP 401: no. Set `api_key_env`"),
-        ((503, {}, b"out of memory"), r"HTTP 503: out of memory. Check in the server's log"),
-        ((200, {}, b"<html>Welcome</html>"), r"Welcome</html>. Check .* ends in /v1"),
-        (None, r"no response within 0.5 s. Check in the server's log"),
-    ],
-)
-def test_check_names_the_problem(chat_server: Any, reply: Any, message: str) -> None:
-    """The reply None makes the server hang."""
-    chat_server.default = lambda body: reply
-    with pytest.raises(ConfigError, match=message) as caught:
-        check_endpoint(chat_server.url, "seer", timeout_s=30.0 if reply else 0.5)
-    assert str(caught.value).startswith(f"caption endpoint {chat_server.url} does not answer")
-
-
-def test_check_names_the_variable_of_a_wrong_key(
-    chat_server: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    chat_server.default = lambda body: (403, {}, b"no")
-    monkeypatch.setenv("SEER_KEY", "wrong")
-    with pytest.raises(ConfigError, match="Check the API key in SEER_KEY"):
-        check_endpoint(chat_server.url, "seer", "SEER_KEY")
-
-
-def test_check_reports_an_unreachable_address() -> None:
-    for host in (f"127.0.0.1:{free_port()}", "seer.invalid"):
-        with pytest.raises(ConfigError, match=r"cannot connect: .*\. Start the server or correct"):
-            check_endpoint(f"http://{host}/v1", "seer")
-
-
 @pytest.mark.integration
 def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     base_url, model = qwen
-    check_endpoint(base_url, model)
-    with pytest.raises(ConfigError, match=r"model `another`: HTTP 400: .*pinned"):
-        check_endpoint(base_url, "another")
+    try_servers(Caption(engine="openai", base_url=base_url, model=model, max_tokens=16))
+    with pytest.raises(ConfigError, match=r"HTTP 400: .*pinned"):
+        try_servers(Caption(engine="openai", base_url=base_url, model="another"))
 
     # Two real images get different captions, which are cut at 16 tokens.
     data = pytest.importorskip("skimage.data")
@@ -350,54 +332,3 @@ def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     assert min(first["num_prompt_tokens"].to_pylist()) > 64  # Image tokens are counted.
     assert all("truncated" in checks for checks in first["checks"].to_pylist())
     assert caption(batch).equals(first)
-
-
-@pytest.mark.integration
-def test_concurrency_adapts_to_a_server_that_answers_one_request_at_a_time(
-    chat_server: Any,
-) -> None:
-    lock = threading.Lock()
-    request_numbers = itertools.count(1)
-
-    def in_turn(body: dict[str, Any]) -> Any:
-        # The first answer raises the client's limit from 1 to 2.
-        if next(request_numbers) == 2:
-            wait_for_overlap(chat_server, 2)
-        with lock:
-            time.sleep(0.05)
-        return chat_server.answer("A quiet grey harbour.")
-
-    chat_server.default = in_turn
-    assert ask(chat_server, 16, max_retries=0) == [HARBOUR] * 16
-
-    # The limit grows from 1, so the 16 requests are not sent at once.
-    assert 1 < chat_server.most_at_once < 12
-
-
-def test_no_request_times_out_in_the_queue_of_a_server_that_answers_one_at_a_time() -> None:
-    """The server is simulated. An answer takes 0.2 s, so 12 answers fit into the timeout."""
-    limit = AdaptiveLimit("http://serial", 16, timeout_s=2.5)
-    sent_times_s = deque[float]()
-    now_s = 0.0
-    limits = []
-    for _ in range(100):
-        while len(sent_times_s) < limit.limit:
-            sent_times_s.append(now_s)
-        now_s += 0.2
-        latency_s = now_s - sent_times_s.popleft()
-        assert latency_s < 2.5
-        limit.observe(latency_s)
-        limits.append(limit.limit)
-    assert 1 < max(limits) < 12
-
-
-# An overload halves the limit, and answers of 60 s no longer raise it.
-def test_slow_but_steady_answers_raise_the_limit_until_the_server_is_overloaded() -> None:
-    limit = AdaptiveLimit("http://parallel", 16, timeout_s=120)
-    # The limit starts at 1, and grows by one for each answer that is as fast as the fastest.
-    for _ in range(20):
-        limit.observe(60)
-    assert limit.limit == 16
-    limit.observe(120, is_overloaded=True)
-    limit.observe(60)
-    assert limit.limit == 8

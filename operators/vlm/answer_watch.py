@@ -1,0 +1,93 @@
+"""Stop asking a model if nearly all of its answers are unusable.
+
+Answers are judged in blocks of consecutive questions, and not in the order of their arrival. Errors
+arrive first and truncated answers last, so a few of them would otherwise look like all.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from textwrap import shorten
+from typing import NamedTuple
+
+from nextscale.infra.errors import UnusableAnswersError
+
+# A block has a tenth of the questions so far, within these limits. A long run thus tolerates a
+# series of similar images that the model refuses.
+MIN_BLOCK = 50
+MAX_BLOCK = 2000
+NUM_EXAMPLES = 3
+_EXAMPLE_CHARACTERS = 100
+
+NO_REASONING = (
+    "turn reasoning off with `extra_body: {chat_template_kwargs: {enable_thinking: false}}`, or "
+    "`{reasoning_effort: none}` for a hosted model"
+)
+_SEES_IMAGES = "check that the server passes the images to the model, or use a larger model"
+_FIXES = {
+    "truncated": f"raise `max_tokens`, ask for a shorter text, or {NO_REASONING}",
+    "empty": f"if the model reasons, raise `max_tokens`, or {NO_REASONING}",
+    "mismatch": _SEES_IMAGES,
+    "talk": _SEES_IMAGES,
+    "refusal": _SEES_IMAGES,
+    "repeated": "restart the server, or add `extra_body: {repetition_penalty: 1.1}`",
+    "unreadable_answer": f"raise `max_tokens`, use a larger model, or {NO_REASONING}",
+    "value_cut": "raise `max_value_characters`",
+    "timeout": "raise `timeout_s`",
+}
+
+
+def suggest_fix(check: str) -> str:
+    """Return what to do if many answers fail a check, or many requests have this type of error."""
+    if check.startswith(("http_", "bad_response", "disconnected")):
+        return "look for the cause in the server's log"
+    return _FIXES.get(check, "change the prompt, or use a larger model")
+
+
+class Unusable(NamedTuple):
+    """An answer that fails checks, or the error of a request."""
+
+    checks: Sequence[str]  # The names of the failed checks, or the type of the error.
+    text: str
+
+
+@dataclass
+class Block:
+    """Consecutive questions, and their unusable answers so far."""
+
+    size: int
+    num_asked: int = 0
+    unusable: list[Unusable] = field(default_factory=list)
+
+
+@dataclass
+class AnswerWatch:
+    """Counts the unusable answers of an operator."""
+
+    max_unusable: float  # The largest fraction of a block that may be unusable.
+    num_asked: int = 0
+    block: Block = field(default_factory=lambda: Block(MIN_BLOCK))
+
+    def add_question(self) -> Block:
+        """Count a question, and return the block to which its answer belongs."""
+        if self.block.num_asked == self.block.size:
+            self.block = Block(min(max(MIN_BLOCK, self.num_asked // 10), MAX_BLOCK))
+        self.num_asked += 1
+        self.block.num_asked += 1
+        return self.block
+
+    def add_unusable(self, block: Block, answer: Unusable) -> None:
+        """Count an unusable answer. Raises UnusableAnswersError if its block has too many."""
+        block.unusable.append(answer)
+        if len(block.unusable) <= self.max_unusable * block.size:
+            return
+
+        counts = Counter(check for checks, _ in block.unusable for check in checks)
+        [(check, count)] = counts.most_common(1)
+        texts = [text for checks, text in block.unusable if check in checks]
+        examples = [repr(shorten(text, _EXAMPLE_CHARACTERS)) for text in texts[:NUM_EXAMPLES]]
+        raise UnusableAnswersError(
+            f"the run has stopped, because {len(block.unusable):,} of {block.size:,} answers in a "
+            f"row are unusable. {count:,} fail with `{check}`, such as {', '.join(examples)}: "
+            f"{suggest_fix(check)}. Then run the command again"
+        )

@@ -1,0 +1,266 @@
+"""Get all answers that a phase needs from a server, before its operators run.
+
+    rows to compute -> questions without an answer -> server -> responses/<table>/… -> the phase
+
+The requests flow continuously, across batches and parts. They never wait for the phase's networks,
+and vLLM's engines have released their GPUs when those start. The operators then find the answers
+in the workspace. This costs a second decoding of each image, which is little beside an answer.
+
+The rows are divided into *spans*. A finished span leaves a file, so a resumed run does not even
+decode its rows. Each server gets one worker, which is an actor on Ray.
+"""
+
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from typing import Any
+
+from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.errors import NextscaleError, WorkerError
+from nextscale.operators.operator import asks_server
+from nextscale.operators.vlm.request import RequestParameters
+from nextscale.pipelines.engine.ask_worker import AskWorker, Report, Span
+from nextscale.pipelines.engine.in_process import hold_crash_marker, start_ray_after_crash
+from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.engine.pool import RunCosts
+from nextscale.pipelines.engine.progress import Progress, per_second
+from nextscale.pipelines.engine.session import count_workers, start_ray, uses_ray
+
+logger = logging.getLogger(__name__)
+
+SPAN_ROWS = 256
+# A worker has this many spans at once, so that it fills a server even if the parts have few rows.
+OPEN_SPANS = 128
+MIN_ROWS_FOR_RAY = 10_000  # For fewer rows, a second worker does not justify starting Ray.
+MAX_CRASHES = 2  # Ray repeats a span this often if its worker dies.
+REPORT_S = 1.0
+CLOSE_S = 60.0
+
+Worker = Callable[..., Future[Any]]
+"""Starts the method of an `AskWorker` that its first argument names, and returns its future."""
+
+
+class _WorkerDiedError(Exception):
+    """The worker of a span has died repeatedly."""
+
+
+def ask_servers(job: Job, row_counts: Mapping[int, int], costs: RunCosts) -> None:
+    """Store the answers for all operators of a phase that ask a server.
+
+    Args:
+        job: The phase and its workspace.
+        row_counts: The number of rows to compute, by the number of their part.
+        costs: An accumulator to which the tokens and the workers' time are added.
+
+    Raises:
+        ServerUnavailableError: No server has answered for the operator's ``wait_s``.
+        UnusableAnswersError: Nearly all answers fail a check.
+        ConfigError: vLLM does not start, or the session has too few GPUs for it.
+    """
+    num_rows = sum(row_counts.values())
+    for index, operator in enumerate(job.phase.operators):
+        if not num_rows or not asks_server(operator):
+            continue
+        assert isinstance(operator, RequestParameters)
+        start_ray_after_crash(job)
+        num_workers = _count_ask_workers(job, operator, num_rows)
+        spans = _list_open_spans(job, index, row_counts, ceil_div(num_rows, num_workers))
+        if spans:
+            with _start_workers(job, index, operator, min(num_workers, len(spans))) as workers:
+                _run_spans(job, operator, spans, workers, costs)
+
+
+def require_engines(table: str, operator: RequestParameters) -> None:
+    """Start Ray, and wait for the GPUs of all vLLM engines. Raises ConfigError if too few exist."""
+    from nextscale.infra.cluster import wait_for_workers  # This imports Ray.
+
+    start_ray()
+    engines = operator.engines
+    wait_for_workers(f"vLLM for {table}", engines, 1, operator.gpus_per_engine, min_workers=engines)
+
+
+def _count_ask_workers(job: Job, operator: RequestParameters, num_rows: int) -> int:
+    """Return the number of engines, or else the pool's `workers`, or else one for each server."""
+    table = job.phase.table
+    if operator.engine == "vllm":
+        require_engines(table, operator)
+        return operator.engines
+    wanted = job.phase.pool.workers or len(operator.addresses)
+    if wanted > 1 and num_rows >= MIN_ROWS_FOR_RAY:
+        start_ray()
+    return count_workers(f"phase {table}", wanted, num_cpus=1, num_gpus=0) if uses_ray() else 1
+
+
+def _list_open_spans(
+    job: Job, index: int, row_counts: Mapping[int, int], max_rows: int
+) -> list[Span]:
+    """Divide the rows into spans, and return those that no earlier run has finished."""
+    finished = {path for path, _, _ in job.storage.find(job.asked_root)}
+    step = min(SPAN_ROWS, max_rows)
+    spans = []
+    for part, num_rows in row_counts.items():
+        starts = range(0, num_rows, step)
+        spans += [Span(part, start, min(step, num_rows - start)) for start in starts]
+    return [span for span in spans if not finished or span.path(job, index) not in finished]
+
+
+@contextmanager
+def _start_workers(
+    job: Job, index: int, operator: RequestParameters, num_workers: int
+) -> Iterator[list[Worker]]:
+    """Yield one worker in this process, or ``num_workers`` actors if the session uses Ray."""
+    num_threads = OPEN_SPANS + 2  # The reports and `close` need threads too.
+    if not uses_ray():
+        worker = AskWorker(job, index)
+        with hold_crash_marker(job), ThreadPoolExecutor(num_threads) as threads:
+            yield [lambda method, *arguments: threads.submit(getattr(worker, method), *arguments)]
+        return
+
+    import ray
+
+    def connect(actor: Any) -> Worker:
+        def call(method: str, *arguments: Any) -> Future[Any]:
+            future: Future[Any] = getattr(actor, method).remote(*arguments).future()
+            return future
+
+        return call
+
+    actor_class = ray.remote(AskWorker).options(
+        num_cpus=1,
+        num_gpus=operator.gpus_per_engine,
+        accelerator_type=operator.accelerator_type,
+        max_concurrency=num_threads,
+        max_restarts=-1,
+        max_task_retries=MAX_CRASHES,
+    )
+    reference = ray.put(job)
+    actors: list[Any] = [actor_class.remote(reference, index) for _ in range(num_workers)]
+    try:
+        yield list(map(connect, actors))
+    finally:
+        for actor in actors:
+            ray.kill(actor)
+
+
+def _run_spans(
+    job: Job,
+    operator: RequestParameters,
+    spans: Sequence[Span],
+    workers: Sequence[Worker],
+    costs: RunCosts,
+) -> None:
+    """Keep the workers supplied with spans until all are done, and close them in any case."""
+    meter = _Meter(job.phase.table, sum(span.num_rows for span in spans), workers, costs)
+    waiting = deque(spans)
+    running: dict[Future[None], Worker] = {}
+    try:
+        while waiting or running:
+            loads = Counter(running.values())
+            while waiting and len(running) < OPEN_SPANS * len(workers):
+                worker = min(workers, key=loads.__getitem__)
+                running[worker("ask", waiting.popleft())] = worker
+                loads[worker] += 1
+
+            done, _ = wait(running, REPORT_S, FIRST_COMPLETED)
+            for future in done:
+                del running[future]
+                try:
+                    _get_result(future)
+                except _WorkerDiedError:
+                    _skip_span(job, operator)
+            meter.update()
+    finally:
+        meter.close_workers(operator.gpus_per_engine)
+    meter.progress.close(meter.describe_totals())
+
+
+def _get_result(future: Future[Any]) -> Any:
+    """Return a future's result, and raise a user's error without the text that Ray adds."""
+    error = future.exception()
+    if error is not None and uses_ray():
+        import ray
+
+        if isinstance(error, ray.exceptions.RayActorError | ray.exceptions.OutOfMemoryError):
+            raise _WorkerDiedError from error
+        is_from_task = isinstance(error, ray.exceptions.RayTaskError)
+        if is_from_task and isinstance(cause := getattr(error, "cause", None), NextscaleError):
+            raise cause from None
+    return future.result()
+
+
+def _skip_span(job: Job, operator: RequestParameters) -> None:
+    """Leave a span to the phase, which finds the row that crashes, and asks for the others."""
+    if operator.engine == "vllm":
+        raise WorkerError(
+            f"phase {job.phase.table}: the workers of vLLM keep dying, and Ray's logs state why. "
+            "If nodes were lost, run the command again"
+        )
+    logger.warning(f"  {job.phase.table:<28} a worker died: its rows are asked for later")
+
+
+class _Meter:
+    """Collects the reports of the workers, for the progress line and the costs."""
+
+    def __init__(self, table: str, num_rows: int, workers: Sequence[Worker], costs: RunCosts):
+        self.progress = Progress(f"{table}, requests", num_rows)
+        self._costs = costs
+        self._totals: Counter[str] = Counter()
+        self._pending = {worker: worker("take_report") for worker in workers}
+        self._latest: dict[Worker, Report] = {}
+        self._updated_s = time.monotonic()
+
+    def update(self) -> None:
+        """Read the reports that have arrived, and request new ones, at most once per `REPORT_S`."""
+        if time.monotonic() - self._updated_s < REPORT_S:
+            return
+        self._updated_s = time.monotonic()
+        waited_for = self._describe_wait()
+        num_done = self._totals["rows"]
+        for worker, future in self._pending.items():
+            if future.done():
+                self._add(worker, future)
+                self._pending[worker] = worker("take_report")
+
+        num_open = sum(report.num_open for report in self._latest.values())
+        waits_for = self._describe_wait()
+        self.progress.note = f"  {self.describe_totals()}, {waits_for or f'{num_open:,} open'}"
+        if waits_for and not waited_for and uses_ray():  # The log of an actor is not shown.
+            logger.warning(f"  {waits_for}")
+        if self._totals["rows"] > num_done:
+            self.progress.add(self._totals["rows"] - num_done)
+        self.progress.remind()
+
+    def close_workers(self, gpus_per_worker: int) -> None:
+        """Let the workers save their answers and end their servers, and add their last costs."""
+        closing = {worker: worker("close") for worker in self._pending}
+        wait(closing.values(), CLOSE_S)
+        for worker, future in (*self._pending.items(), *closing.items()):
+            if future.done():
+                self._add(worker, future)
+        self.progress.done = min(self._totals["rows"], self.progress.total)
+        worker_s = (time.monotonic() - self.progress.started_s) * len(closing)
+        self._costs.add_amounts({"reserved_cpu_s": worker_s, "gpu_s": worker_s * gpus_per_worker})
+
+    def describe_totals(self) -> str:
+        totals = self._totals
+        elapsed_s = max(time.monotonic() - self.progress.started_s, 1e-9)
+        rate = totals["answer_tokens"] / elapsed_s
+        speed = f", {per_second(rate)} tokens/s" if rate else ""  # Some servers count no tokens.
+        return f"{totals['answers']:,} answers{speed}, {totals['retries']:,} retries"
+
+    def _describe_wait(self) -> str:
+        return next((report.waits_for for report in self._latest.values() if report.waits_for), "")
+
+    def _add(self, worker: Worker, future: Future[Report]) -> None:
+        try:
+            report = _get_result(future)
+        except _WorkerDiedError:
+            return
+        self._latest[worker] = report
+        self._totals.update(report.counts)
+        tokens = report.counts["answer_tokens"] + report.counts["prompt_tokens"]
+        self._costs.add_amounts({"vlm_tokens": tokens, "cpu_s": report.counts["cpu_ms"] / 1000})
+        self._costs.save_at_intervals()

@@ -1,0 +1,66 @@
+"""Generated texts are compared with their images by the real SigLIP 2."""
+
+import json
+
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.judge import Judge
+from nextscale.operators.vlm.transitions import Transitions
+from tests.chat_server import chat_server, completion
+from tests.operators.vlm.test_transitions import clip, rows
+
+TRUE = "A cup of espresso stands on a red saucer, with a spoon beside it."
+WRONG = "The sun is setting behind a tall tower. There are many birds in the dark sky."
+NO_DESCRIPTION = "It seems that the file did not come through."  # No list of phrases has this.
+
+
+@pytest.fixture
+def answering(siglip2):
+    """Return the settings for a server, and the list whose first text it answers."""
+    texts = []
+    with chat_server(lambda _: (200, completion(texts[0]))) as url:
+        encoder = ImageFeatures(siglip2)
+        yield {"engine": "openai", "base_url": url, "model": "m", "caption_encoder": encoder}, texts
+
+
+def coffee(photos, captions):
+    files = pa.array([(photos / "coffee.png").read_bytes()] * len(captions), pa.large_binary())
+    columns = {"bytes": files, "caption": captions, "error": pa.nulls(len(captions), ERROR_TYPE)}
+    return Probe()(pa.table(columns))
+
+
+def test_a_wrong_caption_only_gives_way_to_a_given_one_that_fits(answering, photos):
+    settings, texts = answering
+    caption = Caption(**settings)
+    batch = caption.encoder(coffee(photos, ["Espresso on a table", "A dog in the snow", None]))
+
+    texts[:] = [TRUE]
+    assert caption(batch)["text"].to_pylist() == [TRUE] * 3
+    for texts[0] in (WRONG, NO_DESCRIPTION):
+        result = caption(batch)
+        assert result["text"].to_pylist() == ["Espresso on a table", texts[0], texts[0]]
+        assert result["engine"].to_pylist() == ["given", "openai", "openai"]
+        assert result["checks"].to_pylist() == [[], ["mismatch"], ["mismatch"]]
+        assert [variant["checks"] for variant in result["variants"][0].as_py()] == [
+            ["mismatch"],
+            [],
+        ]
+
+
+def test_transitions_and_the_free_texts_of_a_judge_are_compared_too(answering, photos):
+    settings, texts = answering
+    frame = (photos / "coffee.png").read_bytes()
+    clips = rows([clip(frame, frame)], ["A cup."])
+    judge = Judge(**settings, prompt="scene (text): Describe the scene.")
+    for text, checks in ((TRUE, []), (WRONG, ["mismatch"]), (NO_DESCRIPTION, ["mismatch"])):
+        texts[:] = [text]
+        assert Transitions(**settings)(clips)["checks"].to_pylist() == [checks]
+
+        texts[:] = [json.dumps({"reasons": "None.", "scene": f"Sure! {text}"})]
+        [row] = judge(coffee(photos, [None])).select(["scene", "error"]).to_pylist()
+        assert (row["scene"] or row["error"]["type"]) == (checks[0] if checks else TRUE)
