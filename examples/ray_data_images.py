@@ -11,6 +11,7 @@ from ray.data.expressions import col
 import nextscale
 
 folder, workspace, url, model = sys.argv[1:]
+server = {"engine": "openai", "base_url": url, "model": model}
 siglip2 = "google/siglip2-base-patch16-224"
 codes = nextscale.ExtractCodes(tokenizer="latent", level=256, rate=0.6)
 
@@ -19,7 +20,7 @@ ds = nextscale.add_ids(ds, key="path")
 ds = nextscale.score_images(ds, ["aesthetics", "topics"], encoder=siglip2)
 ds = ds.filter(expr=(col("aesthetic") > 3.9) | col("error").is_not_null())  # Errors are counted.
 ds = nextscale.resample(ds, {"share": 0.9})
-ds = nextscale.recaption_images(ds, {"engine": "openai", "base_url": url, "model": model})
+ds = nextscale.recaption_images(ds, server, encoder=siglip2)
 ds = nextscale.build_image_documents(ds, codes)
 ds = nextscale.extract_codes(ds, codes)  # With `num_gpus=1`, actors run the autoencoder.
 print(nextscale.write_packs(ds, workspace, codes))

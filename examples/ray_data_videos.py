@@ -13,6 +13,7 @@ from ray.data.expressions import col
 import nextscale
 
 table, workspace, url, model = sys.argv[1:]
+server = {"engine": "openai", "base_url": url, "model": model}
 codes = nextscale.ExtractCodes(tokenizer="latent", level=256, rate=0.6)
 
 # Each block becomes a task, so a table needs more blocks than its size suggests.
@@ -22,7 +23,7 @@ ds = nextscale.score_clips(ds, ["clarity", "moving_area"])
 is_good = (col("clarity") > 0.3) & (col("moving_fraction") > 0.003)
 ds = ds.filter(expr=is_good | col("error").is_not_null())  # Errors are counted.
 ds = nextscale.select_frames(ds, codes, {"every_s": 0.5})  # With `num_gpus=1`, actors run RAFT.
-ds = nextscale.recaption_clips(ds, {"engine": "openai", "base_url": url, "model": model})
+ds = nextscale.recaption_clips(ds, server, encoder="google/siglip2-base-patch16-224")
 ds = nextscale.build_clip_documents(ds)
 ds = nextscale.extract_codes(ds, codes)
 print(nextscale.write_packs(ds, workspace, codes, {"split_at_images": True}))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from tests.chat_server import MODEL, chat_server
+from tests.chat_server import MODEL, chat_server, width_of_image
 from tests.pipelines.ray_data.chains import (
     PHOTOS,
     describe,
@@ -41,9 +41,17 @@ finally:
 """
 
 
+def describe_truly(request):
+    """Add words that fit the image, because the examples compare the two."""
+    subjects = {512: b"An astronaut in an orange suit", 451: b"A tabby cat with green eyes"}
+    subject = subjects.get(width_of_image(request), b"A Chinese palace on a hill behind trees")
+    status, body = describe(request)
+    return status, body.replace(b"A scene", subject)
+
+
 @pytest.fixture
 def url():
-    with chat_server(describe) as url:
+    with chat_server(describe_truly) as url:
         yield url
 
 
@@ -81,7 +89,7 @@ def test_the_examples_are_short(name):
 
 def test_the_readme_shows_the_example_for_images():
     example = (ROOT / "examples/ray_data_images.py").read_text()
-    assert example[example.index("siglip2 = ") :] in (ROOT / "README.md").read_text()
+    assert example[example.index("server = ") :] in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.nightly
@@ -110,7 +118,9 @@ def test_the_example_for_images_gives_the_codes_of_a_recipe(
 
 @pytest.mark.nightly
 @pytest.mark.usefixtures("sd_vae")
-def test_the_example_for_videos_gives_the_codes_of_a_recipe(photos, tmp_path, url, run_example):
+def test_the_example_for_videos_gives_the_codes_of_a_recipe(
+    photos, siglip2, tmp_path, url, run_example
+):
     folder = tmp_path / "clips"
     write_clips(photos, folder)
     packs, result = run_example("ray_data_videos.py", tmp_path / "clips.csv")
@@ -120,6 +130,7 @@ def test_the_example_for_videos_gives_the_codes_of_a_recipe(photos, tmp_path, ur
         tmp_path / "recipe",
         table_of(sorted(folder.glob("*.mp4")), folder) | {"video_column": "path"},
         media="video",
+        encoder={"model": siglip2},
         scores=[{"name": "scores", "operators": ["clarity"]}],
         frames={"every_s": 0.5},
         transitions={"operator": {"engine": "openai", "base_url": url, "model": MODEL}},
