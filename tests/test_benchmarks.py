@@ -60,6 +60,11 @@ CASES = {
         r"rank correlation with 2 ratings +-?# +-?#(?s:.*)change if dark +-?# +-?#",
         needs=("siglip2",),
     ),
+    "asking": Case(
+        "asking 8 4 0.05 captions.operator.min_match=null",
+        r"# of 4 slots busy.* 0 timeouts.*\n# CPU ms per request",
+        needs=("siglip2",),
+    ),
     "blocklists": Case(
         "blocklists <jpegs> 2000 md5 pdq",
         r"2,000 entries: # CPU s(?s:.*)PDQ, of 2: \{'compressed': 2, .*'others': 0\}",
@@ -193,6 +198,9 @@ CASES = {
         "small_runs <jpegs> --images 2 --repeats 1",
         r"curate of 2 images: # s\npack of 2 images: # s\nstatus: # s",
         needs=("siglip2", "smolvlm"),
+    ),
+    "text_match": Case(
+        "text_match <decoder_assets> <tiny_encoder>", r"long captions, COCO: \d of 1 rejected"
     ),
     "training_work": Case(
         "training_work --models 1.5B --layers 1",
