@@ -156,6 +156,9 @@ def _suggest_key(cls: type, key: str, place: str) -> str:
     if key in SETTING_BY_TERM and cls.__module__.startswith("nextscale."):
         return f"did you mean `{SETTING_BY_TERM[key]}`?"
 
+    if key == "query" and "sources" in place:  # Many readers of tables have this setting.
+        return "reshape the table once with DuckDB's COPY, as in docs/guides/sources.md"
+
     hints = field_types(cls, with_annotations=False)
     names = [field.name for field in dataclasses.fields(cls) if field.init]
     similar_keys = difflib.get_close_matches(key, names, n=1)

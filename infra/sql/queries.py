@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import SHARD_INDEXES, SHARD_LIST_FILE
@@ -43,18 +42,6 @@ def _database() -> Any:
     # DuckDB to free its objects, and it would print them.
     atexit.register(_database.cache_clear)
     return duckdb.connect(config={"threads": 1, "enable_external_access": False, **KEEP_TRY})
-
-
-def check_query(query: str) -> None:
-    """Raise ConfigError unless a recipe's ``query`` is a single SELECT statement."""
-    import duckdb
-
-    try:
-        types = [statement.type for statement in connect_in_memory().extract_statements(query)]
-    except duckdb.Error as error:
-        raise ConfigError(f"`query` is not valid SQL: {describe_error(error)}") from None
-    if types != [duckdb.StatementType.SELECT]:
-        raise ConfigError(f"`query` is {query[:100]!r}: write one statement, SELECT ... FROM rows")
 
 
 def describe_error(error: Exception) -> str:

@@ -139,10 +139,10 @@ def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
         if settings.by == "line" and source.kind not in ("list", "csv", "parquet"):
             raise ValueError(f"kind `{source.kind}` has no numbered lines: join by name or id")
         has_several_tables = len({entry.uri for entry in entries}) > 1 and not table.scope
-        if settings.by == "line" and (source.query or has_several_tables):
+        if settings.by == "line" and has_several_tables:
             raise ValueError(
-                f"the lines of {settings.path} only fit one table without a `query`: set `tables` "
-                "to that table, or join by name or id"
+                f"the lines of {settings.path} only fit one table: set `tables` to that table, "
+                "or join by name or id"
             )
 
         options = [] if settings.by == "line" else ["column"]

@@ -51,7 +51,7 @@ def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | N
             continue
         if uri.startswith(WORKSPACE) and length is not None:  # The image was downloaded.
             in_files.append((i, uri, offset, length))
-        elif source.is_columnar and offset is not None:  # The offset is a row number.
+        elif source.kind == "parquet" and offset is not None:  # The offset is a row number.
             in_parquet.append((i, uri, offset))
         elif source.kind in ("csv", "list") and offset is not None:
             in_csv.append((i, uri, offset))

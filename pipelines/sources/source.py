@@ -27,7 +27,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import Content, digest, sample_id
-from nextscale.infra.sql.queries import check_query
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import VideoProcess
@@ -131,9 +130,6 @@ class TableOptions:
     # What separates the `column_names`, without any quoting. The last column gets the rest of the
     # line. By default, a list is split at white space, and the delimiter of CSV is detected.
     delimiter: str = ""
-    # A SELECT statement in DuckDB's SQL that reshapes each table, which it knows as `rows`. The
-    # other settings then name the columns of its result. It cannot read any other file.
-    query: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -288,13 +284,6 @@ class Source(TableOptions):
         check_name("source name", self.name)
         for options in (self, *self.annotations):
             check_encoding(options.encoding)
-            if options.query:
-                check_query(options.query)
-        if self.query and self.lists_media:
-            raise ConfigError(
-                f"source `{self.name}`: kind `{self.kind}` has no table for `query`: move it to "
-                "one of the `annotations`"
-            )
         if self.video_stream < 0:
             raise ConfigError(f"video_stream is {self.video_stream}: the first stream is 0")
         if self.part_rows < 1 or (self.part_files is not None and self.part_files < 1):
@@ -402,11 +391,6 @@ class Source(TableOptions):
     def lists_media(self) -> bool:
         """Whether media files are found by listing folders or tars, rather than through a table."""
         return self.kind in ("folder", "webdataset")
-
-    @property
-    def is_columnar(self) -> bool:
-        """Whether rows are read by number and by column, as those of Parquet files are."""
-        return self.kind == "parquet" or bool(self.query)
 
     @property
     def may_repeat_keys(self) -> bool:

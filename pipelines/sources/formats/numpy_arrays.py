@@ -68,8 +68,6 @@ def _open_arrays(
     path = _arrays_file(uri)
     if first.columns is None or not source.storage.exists(path):  # JSON has no row numbers.
         return {}
-    if source.query:
-        raise ValueError(f"{path} does not have the rows of a `query`: remove the query")
     num_rows = None
     if uri.endswith(".parquet"):
         with source.storage.open(uri) as table:

@@ -1,4 +1,4 @@
-"""Index and read columnar tables: Parquet, Arrow, Lance, and the result of any table's ``query``.
+"""Index and read columnar tables: Parquet, Arrow and Lance.
 
 If a sample's content is in the table, its ``offset`` is the row number. An image cell holds encoded
 bytes, base64, a struct with ``bytes``, or the path or URL of a file.
@@ -10,7 +10,6 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import unquote
@@ -21,8 +20,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.compressed import compression_of
 from nextscale.pipelines.sources.file_paths import candidate_paths
-from nextscale.pipelines.sources.formats import csv, jsonl
-from nextscale.pipelines.sources.formats.file_types import find_tables, table_kind, table_suffix
+from nextscale.pipelines.sources.formats.file_types import find_tables, table_suffix
 from nextscale.pipelines.sources.formats.parquet_rows import (
     UNREADABLE,
     ArrowGroups,
@@ -33,10 +31,8 @@ from nextscale.pipelines.sources.formats.parquet_rows import (
 )
 from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
-    all_columns,
     source_columns,
 )
-from nextscale.pipelines.sources.formats.query import QueryGroups
 from nextscale.pipelines.sources.formats.table_formats import LanceGroups, lance_version
 from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
@@ -98,7 +94,7 @@ def list_entries(
 
     pieces = []
     for table in tables:
-        if _has_pieces(source, table.uri, columns):
+        if _has_pieces(table.uri, columns):
             starts = range(0, max(table.size_bytes, 1), PIECE_BYTES)
             pieces += [table._replace(start=start) for start in starts]
         else:
@@ -110,35 +106,18 @@ def _is_parquet(uri: str) -> bool:
     return table_suffix(uri) in ("parquet", "pq")
 
 
-def _has_pieces(source: Source, uri: str, columns: Columns) -> bool:
+def _has_pieces(uri: str, columns: Columns) -> bool:
     """Return whether a table is indexed in pieces, for which its number of rows must be known."""
-    return columns.has_uris and _is_parquet(uri) and not source.query
+    return columns.has_uris and _is_parquet(uri)
 
 
 def _open_table(source: Source, uri: str, files: ExitStack, buffer_bytes: int = 0) -> RowGroups:
-    """Open a table of any format, and apply the source's ``query``. ``files`` closes its file."""
-    if table_kind(uri) != "parquet":
-        return QueryGroups(source.query, uri, _read_lines(replace(source, query=""), uri))
-    table: RowGroups
+    """Open a table of any columnar format. ``files`` closes its file."""
     if table_suffix(uri) == "lance":
-        table = LanceGroups(source.storage.path(uri))
-    elif table_suffix(uri) == "arrow":
-        table = ArrowGroups(files.enter_context(source.storage.open(uri, buffer_bytes)))
-    else:
-        table = ParquetGroups(files.enter_context(source.storage.open(uri)), buffer_bytes)
-    return QueryGroups(source.query, uri, table, _partition_values(uri)) if source.query else table
-
-
-def _read_lines(source: Source, uri: str) -> Iterator[Record]:
-    """Yield all records of a JSON, CSV or text file."""
-    container = jsonl if table_kind(uri) == "jsonl" else csv
-    file = File(uri, source.storage.stored_size(uri), version="")
-    try:
-        entries = container.list_entries(source, [file], all_columns)
-    except ValueError as error:
-        raise WrongSchemaError(str(error)) from None
-    for entry in entries:
-        yield from container.read_records(source, entry, all_columns)
+        return LanceGroups(source.storage.path(uri))
+    if table_suffix(uri) == "arrow":
+        return ArrowGroups(files.enter_context(source.storage.open(uri, buffer_bytes)))
+    return ParquetGroups(files.enter_context(source.storage.open(uri)), buffer_bytes)
 
 
 def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
@@ -190,11 +169,10 @@ def read_records(
     try:
         with ExitStack() as files:
             table = _open_table(source, uri, files)
-            yield from table.failures if isinstance(table, QueryGroups) else ()
             columns = find_columns(uri, table.schema)
             names = _columns_to_index(source, columns, table.schema)
             first_row, stop_row = 0, sys.maxsize
-            if _has_pieces(source, uri, columns):
+            if _has_pieces(uri, columns):
                 first_row, stop_row = _rows_of_piece(entry, sum(table.sizes))
 
             rows = iterate_rows(table, names, first_row, stop_row)
@@ -234,7 +212,7 @@ def _rows_of_piece(entry: SourceEntry, num_rows: int) -> tuple[int, int]:
 def identify_rows(source: Source, rows: Sequence[Row]) -> None:
     """Read the content of samples stored in Parquet cells, and derive their keys from it."""
     # `columns` names the table columns that may hold content, such as the image column.
-    if not source.is_columnar or not source.modality.columns(source):
+    if source.kind != "parquet" or not source.modality.columns(source):
         return
     # `offset` is the Parquet row number. A sample that only refers to a file has none.
     with_cells = [row for row in rows if row.get("table_row") and row.get("offset") is not None]

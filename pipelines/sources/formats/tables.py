@@ -54,11 +54,6 @@ CONTAINERS: Mapping[str | None, Container] = {
 }
 
 
-def _container(source: Source, kind: str | None) -> Container:
-    """Return the reader for a kind of table. The result of a query is always columnar."""
-    return parquet if source.query and kind != "webdataset" else CONTAINERS[kind]
-
-
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """List the pieces of a source's tables. Raises ValueError if none has a readable layout."""
     folders = _read_table_list(source)
@@ -74,7 +69,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     problems = []
     for kind, tables in tables_by_kind.items():
         try:
-            entries += _container(source, kind).list_entries(
+            entries += CONTAINERS[kind].list_entries(
                 source, tables, partial(source_columns, source)
             )
         except ValueError as error:
@@ -160,7 +155,7 @@ def read_table(source: Source, file: File) -> Iterator[Record]:
 
     Raises ValueError if the table's layout contradicts the `TableOptions` of the source.
     """
-    for entry in _container(source, table_kind(file.uri)).list_entries(source, [file], all_columns):
+    for entry in CONTAINERS[table_kind(file.uri)].list_entries(source, [file], all_columns):
         yield from _read_records(source, entry, all_columns)
 
 
@@ -168,7 +163,7 @@ def _read_records(
     source: Source, entry: SourceEntry, find_columns: ColumnFinder
 ) -> Iterator[Record]:
     """Yield the records of a piece, with a further column for each of the source's expressions."""
-    container = _container(source, table_kind(entry.uri))
+    container = CONTAINERS[table_kind(entry.uri)]
     records = container.read_records(source, entry, find_columns)
     if source.vector_columns:
         records = with_vectors(source, entry.uri, records)

@@ -41,7 +41,7 @@ class JsonRows(Modality):
         metadata = record.values
         try:
             # The record of a Parquet file only has metadata. `identify` reads its content later.
-            if not source.is_columnar:
+            if source.kind != "parquet":
                 identify_by_content(source, row, self.content(source, record.values))
                 content = self.content_columns(source, record.values)
                 metadata = {name: metadata[name] for name in metadata if name not in content}
