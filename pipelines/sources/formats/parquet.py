@@ -1,4 +1,4 @@
-"""Index and read columnar tables: Parquet, Arrow and Lance.
+"""Index and read columnar tables: Parquet, Arrow, Delta and Lance.
 
 If a sample's content is in the table, its ``offset`` is the row number. An image cell holds encoded
 bytes, base64, a struct with ``bytes``, or the path or URL of a file.
@@ -33,7 +33,13 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
     source_columns,
 )
-from nextscale.pipelines.sources.formats.table_formats import LanceGroups, lance_version
+from nextscale.pipelines.sources.formats.table_formats import (
+    DeltaGroups,
+    LanceGroups,
+    find_delta_table,
+    incomplete_table,
+    lance_version,
+)
 from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
 from nextscale.pipelines.sources.source import (
@@ -117,7 +123,9 @@ def _open_table(source: Source, uri: str, files: ExitStack, buffer_bytes: int = 
         return LanceGroups(source.storage.path(uri))
     if table_suffix(uri) == "arrow":
         return ArrowGroups(files.enter_context(source.storage.open(uri, buffer_bytes)))
-    return ParquetGroups(files.enter_context(source.storage.open(uri)), buffer_bytes)
+    file = ParquetGroups(files.enter_context(source.storage.open(uri)), buffer_bytes)
+    folder = find_delta_table(source.storage, uri)
+    return file if folder is None else DeltaGroups(file, source.storage, folder, uri)
 
 
 def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
@@ -163,7 +171,10 @@ def _first_schema(source: Source, tables: list[SourceEntry]) -> tuple[str, pa.Sc
 def read_records(
     source: Source, entry: SourceEntry, find_columns: ColumnFinder
 ) -> Iterator[Record]:
-    """Yield the rows in a piece of a table. Damage gives a failed record."""
+    """Yield the rows in a piece of a table.
+
+    Damage gives a failed record. In a Delta or Lance table, it raises ConfigError instead.
+    """
     uri = entry.uri
     partition = _partition_values(uri)
     try:
@@ -182,11 +193,16 @@ def read_records(
                 else:
                     yield Record(uri, number, partition | values, columns=columns)
     except (WrongSchemaError, *UNREADABLE) as error:
-        yield Record(uri, f"broken{entry.start or ''}", error=explain(error, "index", uri))
+        problem = explain(error, "index", uri)
+        has_log = table_suffix(uri) == "lance" or find_delta_table(source.storage, uri) is not None
+        if has_log:
+            reason = f"cannot be read ({problem['message']})"
+            raise incomplete_table(source.storage.path(uri), reason) from None
+        yield Record(uri, f"broken{entry.start or ''}", error=problem)
 
 
 def _partition_values(uri: str) -> dict[str, str | None]:
-    """Return the columns that Delta and Hive only store in folder names, such as ``lang=en``."""
+    """Return the columns that Hive only stores in folder names, such as ``lang=en``."""
     folders = (folder.partition("=") for folder in uri.split("/")[:-1])
     values = {name: unquote(value) for name, is_column, value in folders if is_column}
     return {name: None if value == _NULL_FOLDER else value for name, value in values.items()}

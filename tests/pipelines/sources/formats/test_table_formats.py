@@ -1,5 +1,6 @@
 """Tables that the libraries of Delta and Lance have written and changed."""
 
+import hashlib
 import os
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
@@ -15,6 +16,13 @@ from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import Source
 from tests.pipelines.projects import command, save_image, save_recipe, select
 from tests.pipelines.sources.test_pair_formats import parquet
+
+
+@pytest.fixture(scope="module")
+def process():
+    """After Lance is imported, each fork warns, which would fail the tests of data loaders."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as executor:
+        yield executor
 
 
 def rows(*names):
@@ -50,10 +58,10 @@ def write_lance():
 
 
 @pytest.mark.parametrize("write_versions", [write_delta, write_lance])
-def test_a_new_version_has_its_own_rows_and_only_scores_new_images(tmp_path, write_versions):
-    # After Lance is imported, each fork warns, which would fail the tests of data loaders.
-    with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        process.submit(check_versions, tmp_path, write_versions).result()
+def test_a_new_version_has_its_own_rows_and_only_scores_new_images(
+    tmp_path, write_versions, process
+):
+    process.submit(check_versions, tmp_path, write_versions).result()
 
 
 def check_versions(folder, write_versions):
@@ -74,6 +82,65 @@ def check_versions(folder, write_versions):
         ("c", "The pattern c.", "en"),
         ("d", "The pattern d.", "en"),
     ]
+
+
+@pytest.mark.parametrize("write_versions", [write_delta, write_lance])
+def test_a_version_that_lacks_rows_stops_the_run(tmp_path, write_versions, process):
+    process.submit(check_damage, tmp_path, write_versions).result()
+
+
+def check_damage(folder, write_versions):
+    os.chdir(folder)
+    versions = write_versions()
+    next(versions)
+    earlier_files = set(Path("table").rglob("*.*"))
+    next(versions)
+    new_files = set(Path("table").rglob("*.*")) - earlier_files
+    data_files = [path for path in new_files if path.suffix in (".parquet", ".lance")]
+    last = max(data_files, key=lambda path: path.stat().st_mtime_ns)
+    content = last.read_bytes()
+    recipe = save_recipe("table", "parquet", {"key_column": "id"})
+
+    for damaged, message in ((bytes(len(content)), "cannot be read"), (b"x", "1 bytes instead")):
+        last.write_bytes(damaged)
+        assert message in command("curate", recipe, status=2)
+    last.unlink()
+    assert f"{last.name} is missing" in command("curate", recipe, status=2)
+    last.write_bytes(content)
+    command("curate", recipe)
+    assert select("SELECT key FROM results WHERE status = 'kept'") == ["b", "c", "d"]
+
+
+def test_images_may_be_blobs_of_lance(tmp_path, process):
+    process.submit(check_blobs, tmp_path).result()
+
+
+def check_blobs(folder):
+    import lance
+
+    os.chdir(folder)
+    table = rows("a", "b", "c")
+    images = table["image"].to_pylist()
+    table = table.set_column(1, lance.blob_field("image"), lance.blob_array(images))
+    lance.write_dataset(table, "table").delete("id = 'a'")
+    command("curate", save_recipe("table", "parquet", {"key_column": "id"}))
+    hashes = [hashlib.sha256(image).hexdigest() for image in images]
+    assert select("SELECT key, sha256 FROM results") == [("b", hashes[1]), ("c", hashes[2])]
+
+
+def test_old_files_of_delta_have_the_columns_of_the_table(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    first = rows("a").append_column("year", pa.array([2024]))
+    deltalake.write_deltalake("table", first, partition_by=["year"])
+    later = rows("b").append_column("year", pa.array([2025]))
+    later = later.append_column("better", pa.array(["A better text."]))
+    deltalake.write_deltalake("table", later, mode="append", schema_mode="merge")
+
+    source = {"key_column": "id", "caption_column": "better"}
+    documents = {"level": 64, "allow_no_text": True}
+    command("curate", save_recipe("table", "parquet", source, documents=documents))
+    query = "SELECT key, status, caption, metadata->'year' FROM results"
+    assert select(query) == [("a", "kept", None, "2024"), ("b", "kept", "A better text.", "2025")]
 
 
 @pytest.mark.parametrize(
