@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 
 Matrix = NDArray[np.float32]
@@ -24,7 +25,7 @@ def to_matrix(column: pa.ChunkedArray | pa.Array) -> tuple[Matrix, Mask]:
         The non-null vectors [n, d], and a mask [rows] of the rows that they come from.
 
     Raises:
-        ValueError: The vectors differ in length.
+        ConfigError: The vectors differ in length.
     """
     has_vector = column.is_valid().to_numpy(zero_copy_only=False)
     if not has_vector.any():
@@ -32,7 +33,9 @@ def to_matrix(column: pa.ChunkedArray | pa.Array) -> tuple[Matrix, Mask]:
 
     num_lengths = pc.count_distinct(pc.list_value_length(column)).as_py()
     if num_lengths > 1:
-        raise ValueError(f"lists of {num_lengths} lengths: compute them all with one operator")
+        raise ConfigError(
+            f"the embeddings are lists of {num_lengths} lengths: use those of one model"
+        )
 
     values = pc.list_flatten(column).to_numpy()
     if values.dtype == np.float16:

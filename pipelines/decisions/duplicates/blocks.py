@@ -67,6 +67,7 @@ class Job:
     details: str  # The SQL select list for the score columns that `form_groups` needs.
     thumbnail_check: ThumbnailCheck | None  # With None, the keys alone decide.
     memory_bytes: int  # The memory of each task.
+    embedding_size: int = 0  # The length of the first embedding, if embeddings are the keys.
 
     @property
     def num_rows(self) -> int:
@@ -164,7 +165,7 @@ def _read_members(job: Job, block: Block) -> pa.Table:
             f"FROM ({part.scores}) WHERE {block.id_range} AND {job.is_member}"
         ).to_arrow_table()
     if part.embeddings:
-        rows = add_embeddings(job.storage, part.embeddings, rows)
+        rows = add_embeddings(job.storage, part.embeddings, rows, job.embedding_size)
 
     # A column of a shuffle may exceed 2 GB.
     large_types = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}

@@ -207,13 +207,24 @@ class EmbeddingSearch(Search):
         return np.concatenate(pairs, axis=1)
 
 
-def add_embeddings(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
-    """Return the rows that have an embedding in a file, with its float16 bytes as ``key``."""
+def add_embeddings(storage: Storage, path: str, rows: pa.Table, size: int) -> pa.Table:
+    """Return the rows that have an embedding in a file, with its float16 bytes as ``key``.
+
+    Raises ConfigError unless all of them have ``size`` numbers.
+    """
     ids = storage.read_table(path, ["sample_id"])["sample_id"].combine_chunks()
     positions = pc.index_in(rows["sample_id"], value_set=ids)
     embeddings = storage.read_rows(path, positions.drop_null().to_numpy(), ["embedding"]).column(0)
+    rows = rows.filter(positions.is_valid())
+    sizes = pc.list_value_length(embeddings)
+    other = pc.index(pc.not_equal(sizes, size), True).as_py()
+    if other >= 0:
+        raise ConfigError(
+            f"the embedding of the sample {rows['sample_id'][other]} has {sizes[other]} numbers, "
+            f"but others have {size}: use those of one model, or remove `given` to compute them"
+        )
     vectors, has_vector = to_matrix(embeddings)
-    rows = rows.filter(positions.is_valid()).filter(has_vector).drop_columns("key")
+    rows = rows.filter(has_vector).drop_columns("key")
     return rows.append_column("key", _to_keys(vectors))
 
 

@@ -384,6 +384,7 @@ class DuplicatesPhase(Table):
             details=", ".join(details),
             thumbnail_check=thumbnail_check,
             memory_bytes=int(config.memory_gb * 2**30),
+            embedding_size=_find_embedding_size(storage, parts),
         )
 
     def _part_inputs(
@@ -434,3 +435,16 @@ def _scores_and_copy_columns_sql(storage: Storage, part: ScoredPart) -> str:
 def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:
     """Remove the intermediate files of the update that has written a record."""
     storage.remove(f"{record.table}/_units/{record.metadata.get('search')}")
+
+
+def _find_embedding_size(storage: Storage, parts: Sequence[PartInput]) -> int:
+    """Return the length of the first embedding of the parts, or 0 if they have none."""
+    for path in (part.embeddings for part in parts if part.embeddings):
+        with databases.borrow(storage) as con:
+            sizes = con.sql(
+                f"SELECT len(embedding) FROM {scan_files(storage, [path])} "
+                "WHERE embedding IS NOT NULL LIMIT 1"
+            ).fetchall()
+        if sizes:
+            return int(sizes[0][0])
+    return 0

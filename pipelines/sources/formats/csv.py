@@ -203,11 +203,34 @@ def read_cells(file: BinaryIO, uri: str, options: TableOptions) -> Iterator[list
         yield names
     lines = _decode_lines(file, options.encoding)
     if not names or (table_kind(uri) == "csv" and not options.delimiter):
-        yield from _parse_csv(lines, uri, has_names=bool(names))
+        rows = _parse_csv(lines, uri, has_names=bool(names))
+        yield from rows if names else _without_blank_columns(rows)
         return
     for line in lines:
         cells = line.split(options.delimiter or None, len(names) - 1) if line.strip() else []
         yield [cell.strip() for cell in cells]
+
+
+def _without_blank_columns(rows: Iterator[list[str]]) -> Iterator[list[str]]:
+    """Drop the columns without a name that spreadsheets write, and their rows of empty cells.
+
+    A single such column stays, because pandas writes its index like this. If there are several, a
+    row with a value in one of them keeps its cells, and so fails as ragged.
+    """
+    header = next(rows, [])
+    if header.count("") < 2:
+        yield header
+        yield from rows
+        return
+
+    yield [name for name in header if name]
+    for cells in rows:
+        if not any(cells):
+            yield []
+        elif len(cells) == len(header) and all(itertools.compress(header, cells)):
+            yield list(itertools.compress(cells, header))
+        else:
+            yield cells
 
 
 def _has_invalid_utf8(cells: list[str]) -> bool:

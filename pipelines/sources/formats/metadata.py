@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.formats.caption_lines import join_tags, split_lines
 from nextscale.pipelines.sources.formats.placeholders import replace_placeholders
 from nextscale.pipelines.sources.formats.text_encoding import ENCODING_ADVICE, decode_text
@@ -275,6 +276,9 @@ def _parse_json_sidecar(source: Source, text: str) -> Note:
         values = {"annotations": values}  # These may be bounding boxes, for example.
     if not isinstance(values, dict):
         raise ValueError(f"contains {type(values).__name__}, expected an object with `caption`")
+    if source.caption_column in source.expressions and source.caption_column not in values:
+        _, nested = find_value(values, source.caption_column)
+        values = values | {source.caption_column: nested}
     caption, metadata = split_caption(caption_column(source, values), values)
     return Note(caption, to_json(metadata) or "")
 

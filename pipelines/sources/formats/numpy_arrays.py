@@ -68,10 +68,10 @@ def _open_arrays(
     path = _arrays_file(uri)
     if first.columns is None or not source.storage.exists(path):  # JSON has no row numbers.
         return {}
-    num_rows = None
-    if uri.endswith(".parquet"):
-        with source.storage.open(uri) as table:
-            num_rows = pq.read_metadata(table).num_rows
+    if not uri.endswith(".parquet"):  # Only its number of rows is known before it is read.
+        raise ValueError(f"{path} may have other rows than the table: convert that to Parquet")
+    with source.storage.open(uri) as table:
+        num_rows = pq.read_metadata(table).num_rows
     archive = zipfile.ZipFile(files.enter_context(source.storage.open(path, _BUFFER_BYTES)))
     names = [name for name in source.vector_columns if f"{name}.npy" in archive.namelist()]
     return {

@@ -1,6 +1,7 @@
 """Read the first samples with guessed settings, and show the user what they contain."""
 
 import itertools
+import json
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,8 +14,9 @@ from nextscale.operators.text.text_probe import TextError, parse
 from nextscale.operators.web import web_page
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.fields import root_columns
 from nextscale.pipelines.sources.first_samples import samples_to_check
-from nextscale.pipelines.sources.formats.metadata import given_choices
+from nextscale.pipelines.sources.formats.metadata import SEVERAL, caption_column, given_choices
 from nextscale.pipelines.sources.index import BARE_SAMPLES, list_source
 from nextscale.pipelines.sources.join import annotate
 from nextscale.pipelines.sources.media_files import path_of
@@ -27,6 +29,7 @@ from nextscale.pipelines.tools.workspace.layouts.survey import Layout
 READ_SAMPLES = 32
 MAX_IMAGES = 3  # This many images of a conversation or page are read.
 MAX_TOKENS = 5
+MAX_COLUMNS = 20
 # This matches what may be an unknown placeholder, such as <|photo|> or <IMG_SLOT>.
 _TOKEN = re.compile(r"<\|\w+\|>|[<\[]\w*(?:image|img|video)\w*[>\]]", re.IGNORECASE)
 MAX_CHARS = 200  # An example's text is shortened to this length.
@@ -40,10 +43,10 @@ def gives_texts(layout: Layout, path: str) -> bool:
 
 
 def read_first_samples(source: Source) -> list[Row]:
-    """Return the first samples, with the ``names`` of their media and their ``text``.
+    """Return the first samples, with the ``names`` of their media, their ``text`` and ``fields``.
 
-    Media at URLs and in archives count as readable, because only a run can fetch them. Raises
-    ConfigError if the source cannot be listed.
+    The fields are those of the metadata. Media at URLs and in archives count as readable, because
+    only a run can fetch them. Raises ConfigError if the source cannot be listed.
     """
     entries = list_source(source)
     _, archives = split_archives(source, entries)
@@ -61,7 +64,7 @@ def read_first_samples(source: Source) -> list[Row]:
         )
         if needs_run and described["names"] and not sample.get("error"):
             described["error"] = None
-        rows.append(described)
+        rows.append(described | {"fields": list(json.loads(row["metadata"] or "{}"))})
     return rows
 
 
@@ -113,6 +116,7 @@ def prove(source: Source) -> list[str]:
     notes = []
     if readable:
         notes += _show_example(source, readable)
+        notes += _list_unused_columns(source, readable)
     tokens = {token for row in readable for token in _TOKEN.findall(row["text"] or "")}
     if tokens and source.modality.example:
         names = sorted(tokens)[:MAX_TOKENS]
@@ -147,6 +151,20 @@ def _show_example(source: Source, rows: list[Row]) -> list[str]:
             "`columns.instruction`, or let a `judge` write them (docs/guides/edits.md)"
         )
     return notes
+
+
+def _list_unused_columns(source: Source, rows: list[Row]) -> list[str]:
+    """Return a note with the columns that change no sample, such as a range of frames."""
+    settings = [getattr(source, option) for option in vars(Source) if option.endswith("_column")]
+    used = {name for setting in settings for name in root_columns(setting)} | {SEVERAL}
+    names = dict.fromkeys(name for row in rows for name in row["fields"])
+    used.add(caption_column(source, names) or "")  # A list of captions stays in the metadata.
+    unused = [f"`{name:.40}`" for name in names if name not in used]
+    if not unused:
+        return []
+    more = f" and {len(unused) - MAX_COLUMNS} more" if len(unused) > MAX_COLUMNS else ""
+    listed = ", ".join(unused[:MAX_COLUMNS])
+    return [f"the columns {listed}{more} are not used by any setting, and become `metadata`"]
 
 
 def _suggest_project_folder(source: Source, rows: list[Row]) -> list[str]:
