@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import digest
 from nextscale.infra.store.folders import Location, is_url
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.checkpoint import STATE, checkpoints_by_step
@@ -36,6 +37,21 @@ def find_earlier_checkpoint(config: TrainConfig) -> Location | None:
     checkpoints = list(checkpoints_by_step(path).values())
     advice = checkpoints[-1] if checkpoints else "a folder step-… in the checkpoints of a run"
     raise ConfigError(f"continue_from is {path}, which is not a checkpoint: use {advice}")
+
+
+def identify_start(config: TrainConfig) -> str:
+    """Return a hash of ``continue_from``. The path itself must not reach a published model."""
+    return digest(Storage(config.continue_from).root) if config.continue_from else ""
+
+
+def require_same_start(config: TrainConfig, state: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a resumed run names another ``continue_from`` than at its start."""
+    start = identify_start(config)
+    if start and state.get("start", start) != start:
+        raise ConfigError(
+            f"continue_from is {config.continue_from}, but the run in {config.output} did not "
+            "start there: choose another output, or remove continue_from to resume this run"
+        )
 
 
 def continued_state(config: TrainConfig, earlier: Mapping[str, Any]) -> dict[str, Any]:

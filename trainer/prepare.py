@@ -27,7 +27,9 @@ from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.continuation import (
     continued_state,
     find_earlier_checkpoint,
+    identify_start,
     require_other_output,
+    require_same_start,
 )
 from nextscale.trainer.engine import (
     for_device,
@@ -221,6 +223,7 @@ def _start_state(
         state = continued_state(config, read_state(earlier, settings, "remove continue_from"))
         _check_text_ids(packs, ranks, earlier, state["text_ids"], first_pack=0)
     inherited = {name: getattr(packs.metadata, name) for name in INHERITED_METADATA}
+    state["start"] = identify_start(config)
     return state | inherited | _identify_packs(packs) | {"epoch_size": packs.num_packs}
 
 
@@ -235,6 +238,7 @@ def _resume_state(
     shards = pack_state["shards"]
     refuse_replaced_packs(packs, shards, checkpoint)
     state = read_state(checkpoint, settings)
+    require_same_start(config, state)
     # A shard from which documents were removed has the hash "", and is accepted.
     if any(shards.get(name) not in (old_hash, "") for name, old_hash in state["shards"].items()):
         raise ConfigError(

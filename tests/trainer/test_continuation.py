@@ -259,3 +259,12 @@ def test_the_output_of_the_earlier_run_is_rejected(first, second):
     with pytest.raises(ConfigError, match="another output, and set continue_from to this check"):
         train(replace(second, output=first.output, continue_from=None))
     assert train(replace(second, output=f"{first.output}-2", steps=4)).resumed_from == 3
+
+
+def test_a_resumed_run_refuses_another_start(first, second):
+    train(replace(second, steps=4))
+    with pytest.raises(ConfigError, match="did not start there"):
+        train(replace(second, continue_from=str(checkpoint_of(first, 2))))
+    with pytest.raises(ConfigError, match="did not start there"):
+        train(replace(first, continue_from=str(checkpoint_of(second, 4))))
+    assert train(replace(second, continue_from=None)).resumed_from == 4
