@@ -115,7 +115,7 @@ def pack(
 
     removals = {
         component.name: count_removals(storage, component, index, packs, table.exclude)
-        for index, component in enumerate(components)
+        for index, component in enumerate(table.components)
     }
     return MixResult(mixture.workspace, table, packs, validation, removals)
 

@@ -323,7 +323,13 @@ def validation_packs(name: str, training: PackTable) -> PackTable:
     # The decisions are dropped, because they determine how often each sample is repeated.
     components = tuple(
         replace(
-            component, noise_variants=(), decisions=(), repeats=1, max_epochs=1, is_validation=True
+            component,
+            noise_variants=(),
+            decisions=(),
+            duplicates=None,
+            repeats=1,
+            max_epochs=1,
+            is_validation=True,
         )
         for component in training.components
     )

@@ -21,7 +21,7 @@ from nextscale.pipelines.stages.pack.noise_variants import (
 )
 from nextscale.pipelines.stages.pack.selection import has_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
-from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions
+from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions, with_duplicates
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline.protocol import VisualTokenizer
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -151,6 +151,8 @@ def mixture_table(
     for table in tables:
         check_metadata(storage, table, tables[leading])
 
+    if mixture.exclude:
+        components = [with_duplicates(storage, component) for component in components]
     vocabulary = vocabulary_of(tables[leading])
     return PackTable(
         name=mixture.name,

@@ -132,7 +132,7 @@ def _compare(
     The file `COMPLETE` caches a hash of each block without differences. Later calls skip these
     blocks until they change.
     """
-    files_by_block = _list_files(storage, packs)
+    files_by_block = list_version_files(storage, packs)
     cache_path = f"{packs.table}/{COMPLETE}"
     cached_hashes = set(storage.read_json(cache_path)) if storage.exists(cache_path) else set()
     matching_hashes = set()
@@ -171,7 +171,7 @@ def _compare(
         yield con
 
 
-def _list_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int]]:
+def list_version_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int]]:
     """Return the files with the packs' document versions, as {block name: {path: size}}."""
     sizes: dict[str, dict[str, int]] = defaultdict(dict)
     for number in range(len(packs.parts)):

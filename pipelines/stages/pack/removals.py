@@ -53,7 +53,7 @@ def count_removals(
         steps.append((has_sample(record, "role = 'related'"), "'related to held out'"))
     steps += [(has_sample(record, "true"), "'held out'") for record in component.held_out]
     if exclude:
-        steps.append((f"doc_id IN ({used_ids_sql(storage, exclude)})", "'used before'"))
+        steps.append((f"doc_id IN ({used_ids_sql(storage, exclude, component)})", "'used before'"))
     steps += [
         # `is_packed` is false if the plan rejects a document, and null if it does not list it.
         ("NOT is_packed", "reason"),

@@ -53,6 +53,8 @@ class PackComponent:
     subset: Subset | None = None  # A random subset to pack, or None for all documents.
     # Decisions from the mixture's `where`. Unlike `decisions`, they also apply to validation.
     where: tuple[TableRecord, ...] = ()
+    # The dataset's duplicates, or None if the mixture excludes nothing.
+    duplicates: tuple[TableRecord, ...] | None = None
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
@@ -96,6 +98,8 @@ class PackComponent:
             spec["subset"] = self.subset
         if self.where:
             spec["where"] = [record.table for record in self.where]
+        if self.duplicates is not None:
+            spec["duplicates"] = [record.table for record in self.duplicates]
         return spec
 
 
@@ -143,6 +147,7 @@ class PackPhase:
         inputs: list[TableRecord] = []
         for component in self.components:
             inputs += component.tables + component.all_decisions + component.held_out
+            inputs += component.duplicates or ()
         return tuple(inputs)
 
     @cached_property

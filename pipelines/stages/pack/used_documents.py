@@ -1,17 +1,19 @@
 """Find the documents that earlier packs or a training run have used, for a mixture's ``exclude``.
 
-The ids come from the earlier plans and traces whenever a plan is written. They are not stored
-again, so a takedown has no further copy to reach.
+A document counts as used if one of its samples was used, by whichever recipe or task, or is a
+duplicate of such a sample in the document's dataset. The ids come from the earlier plans and traces
+whenever a plan is written. They are not stored again, so a takedown has no further copy to reach.
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog, databases
-from nextscale.infra.sql.queries import literal, scan_files
+from nextscale.infra.sql.queries import literal, scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import traces
 from nextscale.infra.tables.names import Tables
@@ -20,6 +22,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.mixture import Exclusion
 from nextscale.pipelines.stages.pack.blocks import Block, split_blocks
+from nextscale.pipelines.stages.pack.packed_versions import list_version_files
 from nextscale.pipelines.stages.pack.selection import scan_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent, UsedDocuments
 
@@ -77,19 +80,45 @@ def _resolve_run(storage: Storage, exclusion: Exclusion) -> list[UsedDocuments]:
     ]
 
 
-def used_ids_sql(storage: Storage, used: Sequence[UsedDocuments]) -> str:
-    """Return a query for the ``doc_id`` of all used documents. Runs need the training views."""
-    queries = []
-    for source in used:
-        if source.until_step is None:
-            plan = scan_files(storage, load_existing(storage, source.name).metadata["plan"])
-            queries.append(f"SELECT doc_id FROM {plan} WHERE pack IS NOT NULL")
-        else:
-            queries.append(
-                "SELECT doc_id FROM training_documents "
-                f"WHERE training_run = {literal(source.name)} AND step <= {source.until_step}"
-            )
-    return " UNION ALL ".join(queries)
+def with_duplicates(storage: Storage, component: PackComponent) -> PackComponent:
+    """Return a component with the tables of duplicates on which its decisions are based."""
+    inputs = (table for record in component.decisions for table in record.inputs)
+    tables = sorted(set(filter(Tables.DUPLICATES.includes, inputs)))
+    return replace(component, duplicates=tuple(load_existing(storage, name) for name in tables))
+
+
+def used_ids_sql(storage: Storage, used: Sequence[UsedDocuments], component: PackComponent) -> str:
+    """Return a query for the ``doc_id`` of a component's used documents. Runs need their views."""
+    queries = ["FROM used"]
+    for record in component.duplicates or ():
+        groups = f'(SELECT sample_id, "group" FROM {scan(storage, record)} WHERE group_size > 1)'
+        used_groups = f"(FROM {groups} SEMI JOIN used USING (sample_id))"
+        queries.append(f'SELECT sample_id FROM {groups} SEMI JOIN {used_groups} USING ("group")')
+
+    members = (
+        f"SELECT doc_id, unnest(sample_ids) AS sample_id FROM {scan(storage, component.tokens)}"
+    )
+    used_samples = " UNION ALL ".join(_used_samples_sql(storage, source) for source in used)
+    return f"""
+        WITH used AS MATERIALIZED ({used_samples})
+        SELECT doc_id FROM ({members}) SEMI JOIN ({" UNION ALL ".join(queries)}) USING (sample_id)
+    """
+
+
+def _used_samples_sql(storage: Storage, source: UsedDocuments) -> str:
+    """Return a query for the ``sample_id`` of each sample in earlier packs or steps."""
+    if source.until_step is not None:
+        return (
+            "SELECT sample_id FROM training_samples "
+            f"WHERE training_run = {literal(source.name)} AND step <= {source.until_step}"
+        )
+    packs = load_existing(storage, source.name)
+    plan = scan_files(storage, packs.metadata["plan"])
+    files = [path for paths in list_version_files(storage, packs).values() for path in paths]
+    return f"""
+        SELECT unnest(sample_ids) AS sample_id FROM {scan_files(storage, files)}
+        SEMI JOIN (SELECT doc_id FROM {plan} WHERE pack IS NOT NULL) USING (doc_id)
+    """
 
 
 def find_unused(
@@ -101,7 +130,7 @@ def find_unused(
     """
     query = f"""
         SELECT part, token_row FROM ({scan_documents(storage, component, "doc_id")})
-        ANTI JOIN ({used_ids_sql(storage, used)}) USING (doc_id)
+        ANTI JOIN ({used_ids_sql(storage, used, component)}) USING (doc_id)
         ORDER BY part
     """
     with catalog.connect(storage, *databases.machine_limits(), query=query) as con:

@@ -183,6 +183,8 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
             "held_out": load_tables(component.get("held_out", ())),
             "where": load_tables(component.get("where", ())),
         }
+        if "duplicates" in component:
+            settings["duplicates"] = load_tables(component["duplicates"])
         components.append(PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings))
 
     phase = PackPhase(

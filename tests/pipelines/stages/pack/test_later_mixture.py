@@ -80,6 +80,23 @@ def test_a_later_mixture_has_exactly_the_unused_documents():
         assert "no errors found" in command("packs", "verify", f"{name}.yaml")
 
 
+def test_another_recipe_for_the_source_leaves_out_used_samples_and_their_copies():
+    save_texts(8)
+    mix(save_mixture("first", below(5)))
+
+    # The later recipe keeps new copies of the texts 2 and 6 instead of their originals.
+    save_rows("texts/new.jsonl", [{"text": f"{n:03d} is a number.", "n": 100} for n in (2, 6)])
+    duplicates = {"prefer": ["(metadata->>'n')::INT"]}
+    rules = [{"name": "copy", "keep": "NOT exact_duplicate"}]
+    later = json.loads(Path("texts.yaml").read_text())
+    later |= {"dataset": "best", "duplicates": duplicates, "decide": {"rules": rules}}
+    Path("best.yaml").write_text(json.dumps(later))
+    result = mix(save_mixture("second", {"recipe": "best.yaml"}, exclude=FIRST))
+    assert packed("second") == Counter(range(5, 8))
+    assert result.removals == {"texts": {"used before": 5, "packed": 3}}
+    command("packs", "verify", "second.yaml")
+
+
 def test_repeats_epochs_and_where_apply_to_the_unused_documents(monkeypatch):
     # Each of the four source parts is divided into two parts of tokens.
     monkeypatch.setattr(TextRecipe, "samples_per_part", 5)
