@@ -383,6 +383,8 @@ class Source(TableOptions):
         names = [option.name for option in fields(TableOptions)]
         names += ["key_column", "caption_files", "vector_columns"]
         settings = {name: getattr(self, name) for name in names}
+        if self.reference:  # Its captions are not checked.
+            settings["reference"] = True
         if self.modality.image_names_in != "bytes":  # Documents resolve their paths on loading.
             settings["paths"] = (self.image_folder, self.remove_prefix, self.add_suffix)
         return self.modality.identity(self) | settings

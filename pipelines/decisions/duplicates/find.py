@@ -48,7 +48,12 @@ from nextscale.pipelines.decisions.duplicates.crops import (
     crop_differences,
 )
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
-from nextscale.pipelines.decisions.duplicates.groups import PREFERENCE, TIE_BREAKER, ThumbnailCheck
+from nextscale.pipelines.decisions.duplicates.groups import (
+    IS_REFERENCE,
+    PREFERENCE,
+    TIE_BREAKER,
+    ThumbnailCheck,
+)
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER, Index, known_path
 from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
@@ -236,11 +241,24 @@ class DuplicatesPhase(Table):
         return tuple(scores.values())
 
     @property
+    def _is_reference(self) -> str | None:
+        """The SQL condition for the samples of references, if the dataset has any."""
+        conditions = (f"NOT ({rule.keep})" for rule in self.rules if rule.name == REFERENCE_RULE)
+        return next(conditions, None)
+
+    @property
+    def _gate(self) -> str | None:
+        """The SQL condition for the rows to compare, which all references meet."""
+        if self._is_reference:
+            return f"{self._is_reference} OR ({self.config.gate or 'true'}\n)"
+        return self.config.gate
+
+    @property
     def spec(self) -> dict[str, Any]:
         """The settings that determine this table. If they change, it is recomputed."""
         return {
             "duplicates": self.kind,
-            "gate": self.config.gate,
+            "gate": self._gate,
             "prefer": (*self.config.rule_preferences(self.rules), *self.config.prefer),
             "near": getattr(self.config, self.kind),
             "version": VERSION,
@@ -354,6 +372,8 @@ class DuplicatesPhase(Table):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
         if TIE_BREAKER in copy_columns:
             details.append(TIE_BREAKER)
+        if self._is_reference:
+            details.append(f"{self._is_reference} AS {IS_REFERENCE}")
 
         search = Search()
         thumbnail_check = None
@@ -380,7 +400,7 @@ class DuplicatesPhase(Table):
             divide_parts(parts),
             name,
             key=key,
-            is_member=f"error IS NULL AND {key} IS NOT NULL AND {value_sql(config.gate or 'true')}",
+            is_member=f"error IS NULL AND {key} IS NOT NULL AND {value_sql(self._gate or 'true')}",
             details=", ".join(details),
             thumbnail_check=thumbnail_check,
             memory_bytes=int(config.memory_gb * 2**30),

@@ -4,6 +4,9 @@ A linked set is not used as a group, because a chain A ~ B ~ C would merge image
 Instead, the rows are processed greedily in order of preference, and a row is a duplicate if it is
 similar to a representative. Each duplicate is therefore similar to its representative, and no two
 representatives are similar. The groups of a linked set do not depend on any other row.
+
+The rows of a reference source come first, and only identical ones share a group. Otherwise, a new
+row that resembles only the second of two similar references would stay.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,6 +24,7 @@ BATCH_PAIRS = 1 << 17  # How many pairs are converted to Python lists at once.
 MAX_CHAIN = 4  # Images are compared if a chain of this many similar pairs connects their hashes.
 MAX_COMPARED = 256  # An image's thumbnail is compared with at most this many representatives.
 PREFERENCE = "preference_"  # The name prefix of the columns that rank rows.
+IS_REFERENCE = "is_reference"  # This column only exists if a source is a reference.
 TIE_BREAKER = "_tie_breaker"  # This column is optional (see `Modality.copy_columns`).
 
 
@@ -78,17 +82,22 @@ def form_groups(rows: pa.Table, search: Search, check: ThumbnailCheck | None = N
     keys = rows["key"].take(first_rows).combine_chunks()
     pairs = search.find_pairs(keys, rows["linked_set"].to_numpy()[first_rows])
 
+    is_reference = np.zeros(len(rows), np.bool_)
+    if IS_REFERENCE in rows.column_names:
+        is_reference = rows[IS_REFERENCE].to_numpy()
+    other_pairs = pairs[:, ~is_reference[first_rows[pairs]].all(axis=0)]
+
     # A group is identified by the row index of its representative.
     if check is None:
-        best_keys = choose_representatives(pairs, len(first_rows))
+        best_keys = choose_representatives(other_pairs, len(first_rows))
     elif check.is_expensive:
-        best_keys = confirm_pairs(pairs, rows[check.column].take(first_rows), check)
+        best_keys = confirm_pairs(other_pairs, rows[check.column].take(first_rows), check)
     else:
         # Form larger candidate groups, which `split_by_thumbnails` then splits in place.
         best_keys = follow_chains(pairs, len(first_rows))
     groups = first_rows[best_keys[key_numbers]]
     if check is not None and not check.is_expensive:
-        split_by_thumbnails(groups, rows[check.column].combine_chunks(), check)
+        split_by_thumbnails(groups, rows[check.column].combine_chunks(), check, is_reference)
 
     captions = rows["captions"].combine_chunks()
     caption_groups = groups[pc.list_parent_indices(captions).to_numpy()]
@@ -171,7 +180,9 @@ def follow_chains(pairs: Integers, count: int) -> Integers:
     return best
 
 
-def split_by_thumbnails(groups: Integers, thumbnails: pa.Array, check: ThumbnailCheck) -> None:
+def split_by_thumbnails(
+    groups: Integers, thumbnails: pa.Array, check: ThumbnailCheck, is_reference: NDArray[np.bool_]
+) -> None:
     """Split candidate groups in place, so that only images with similar thumbnails stay together.
 
     A row is compared with the latest `MAX_COMPARED` representatives, so that costs stay linear.
@@ -180,6 +191,7 @@ def split_by_thumbnails(groups: Integers, thumbnails: pa.Array, check: Thumbnail
         groups: The row index of each row's representative [rows]. Rows are sorted by preference.
         thumbnails: The thumbnail bytes of each row. A row without them keeps its group.
         check: Decides which thumbnails are similar.
+        is_reference: Whether a row only joins a group with an identical thumbnail [rows].
     """
     order = np.argsort(groups, kind="stable")
     current_group = None
@@ -189,7 +201,9 @@ def split_by_thumbnails(groups: Integers, thumbnails: pa.Array, check: Thumbnail
             current_group = group
             representatives = {}
         thumbnail = thumbnails[row].as_py()
-        if thumbnail:
+        if thumbnail and is_reference[row]:
+            groups[row] = representatives.setdefault(thumbnail, row)
+        elif thumbnail:
             groups[row] = _match_or_add(representatives, row, thumbnail, check)
 
 

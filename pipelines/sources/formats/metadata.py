@@ -96,6 +96,8 @@ def clean_sample(source: Source, row: Row) -> Row:
     if not given or row.get("error"):
         return row
     caption = clean_caption(given)
+    if source.reference:  # Its texts are never trained on, but its media must be compared.
+        return row | {"caption": caption or None}
     if _LOST_CHARACTER in caption:
         message = f"{row['key']}: the text has lost characters (U+FFFD): correct {given!r:.100}"
         return row | {"caption": None, "error": failure("index", "bad_text", message)}
@@ -242,7 +244,8 @@ def read_sidecar(source: Source, name: str, content: bytes | BaseException) -> N
             return _parse_json_sidecar(source, text)
         return _parse_text_sidecar(source, text)
     except ValueError as error:
-        return Note(problem=f"{name}: {error}")
+        # The image of a reference must be compared, even without its caption.
+        return Note() if source.reference else Note(problem=f"{name}: {error}")
 
 
 def _parse_text_sidecar(source: Source, text: str) -> Note:

@@ -154,12 +154,12 @@ def score_sources(
         create_input = score_input
         if recipe.reads_stored(group):  # A group that only needs stored columns opens no media.
             create_input = partial(StoredInput, reads=reads)
-        gate = gate_sql(recipe, group)
 
         phases = []
         for source, record in zip(sources, samples, strict=True):
             earlier = (screens[source.name] if screens else ()) + tables[source.name]
             hashes_contents = group is _hashing_group(recipe)
+            gate = _gate_for(source, recipe, group)
             rows = create_input(source, record, earlier, gate, hashes_contents=hashes_contents)
             passes_kept = group.gate == RULES_GATE
             if overrides is not None and (passes_kept or scores_corrections):
@@ -232,6 +232,11 @@ def _score_phase(
     )
 
 
+def _gate_for(source: Source, recipe: Recipe, group: ScoreGroup) -> str | None:
+    """Return a group's gate. A reference has none, because all its samples must be compared."""
+    return None if source.reference else gate_sql(recipe, group)
+
+
 def _find_followers(recipe: Recipe, group: ScoreGroup, rows: SampleInput) -> tuple[Follower, ...]:
     """Return the later groups that may run in the pass of ``group``, whose input is ``rows``.
 
@@ -249,7 +254,7 @@ def _find_followers(recipe: Recipe, group: ScoreGroup, rows: SampleInput) -> tup
             continue
         later_rows = replace(rows, hashes_contents=False)
         phase = _score_phase(later.name, later.pool, schema, operators, later_rows)
-        gate = gate_sql(recipe, later)
+        gate = _gate_for(rows.source, recipe, later)
         if gate is None or gate == rows.gate:
             followers.append(Follower(phase))
         elif columns_of(gate) <= known_columns:
