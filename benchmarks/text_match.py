@@ -82,7 +82,9 @@ def main(assets, model=SIGLIP2):
             report(f"{kind}, {source}", encoder, texts, [features[row] for row in rows], threshold)
     report_wrong("captions", encoder, captions, features, names, threshold)
 
-    videos, pairs, texts = [], [], []
+    videos = []
+    pairs = []
+    texts = []
     for name, transitions in TEXTS["transitions"].items():
         if Path(assets, "videos", name).exists():
             times_s = [time_s for *pair, _ in transitions for time_s in pair]

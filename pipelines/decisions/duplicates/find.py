@@ -183,7 +183,8 @@ class Duplicates:
         the whole group would be lost although another row passes. But that loss is intended for
         the copies of a reference, and of a source that ``prefer`` names.
         """
-        preferences = [f"NOT ({rule.keep})" for rule in rules if rule.name == REFERENCE_RULE]
+        is_reference = _reference_sql(rules)
+        preferences = [is_reference] if is_reference else []
         if not any(self.is_used_by(rule) for rule in rules):
             return tuple(preferences)
 
@@ -241,16 +242,10 @@ class DuplicatesPhase(Table):
         return tuple(scores.values())
 
     @property
-    def _is_reference(self) -> str | None:
-        """The SQL condition for the samples of references, if the dataset has any."""
-        conditions = (f"NOT ({rule.keep})" for rule in self.rules if rule.name == REFERENCE_RULE)
-        return next(conditions, None)
-
-    @property
     def _gate(self) -> str | None:
         """The SQL condition for the rows to compare, which all references meet."""
-        if self._is_reference:
-            return f"{self._is_reference} OR ({self.config.gate or 'true'}\n)"
+        if is_reference := _reference_sql(self.rules):
+            return f"{is_reference} OR ({self.config.gate or 'true'}\n)"
         return self.config.gate
 
     @property
@@ -372,8 +367,8 @@ class DuplicatesPhase(Table):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
         if TIE_BREAKER in copy_columns:
             details.append(TIE_BREAKER)
-        if self._is_reference:
-            details.append(f"{self._is_reference} AS {IS_REFERENCE}")
+        if is_reference := _reference_sql(self.rules):
+            details.append(f"{is_reference} AS {IS_REFERENCE}")
 
         search = Search()
         thumbnail_check = None
@@ -468,3 +463,9 @@ def _find_embedding_size(storage: Storage, parts: Sequence[PartInput]) -> int:
         if sizes:
             return int(sizes[0][0])
     return 0
+
+
+def _reference_sql(rules: Sequence[Rule]) -> str | None:
+    """Return the SQL condition for the samples of reference sources, if the dataset has any."""
+    conditions = (f"NOT ({rule.keep})" for rule in rules if rule.name == REFERENCE_RULE)
+    return next(conditions, None)

@@ -182,7 +182,8 @@ def read_records(
             table = _open_table(source, uri, files)
             columns = find_columns(uri, table.schema)
             names = _columns_to_index(source, columns, table.schema)
-            first_row, stop_row = 0, sys.maxsize
+            first_row = 0
+            stop_row = sys.maxsize
             if _has_pieces(uri, columns):
                 first_row, stop_row = _rows_of_piece(entry, sum(table.sizes))
 

@@ -1,8 +1,6 @@
 """The requests of whole runs: outages, early stops, resuming, and answers that are paid once."""
 
-import base64
 import gc
-import io
 import itertools
 import json
 import logging
@@ -25,7 +23,7 @@ from nextscale.operators.vlm import trial
 from nextscale.pipelines.engine import ask_worker
 from nextscale.pipelines.recipes.built_in import PAPER_IMAGES
 from nextscale.pipelines.tools.commands.cli import main
-from tests.chat_server import answer_trial, chat_server, completion, image_urls
+from tests.chat_server import answer_trial, chat_server, completion, width_of_image
 from tests.clusters.servers import wait_until
 from tests.simulated_server import SimulatedServer
 
@@ -59,8 +57,7 @@ def write_recipe(folder, url, num_images, part_rows=10, sections=None, **setting
 
 
 def number_in(request):
-    data = base64.b64decode(image_urls(request)[0].partition(",")[2])
-    return Image.open(io.BytesIO(data)).width - WIDTH
+    return width_of_image(request) - WIDTH
 
 
 def truncated(text):
