@@ -150,8 +150,9 @@ def test_caption_rules_decide_which_samples_become_documents(
     url, answers = endpoint
     answers += [f"Das ist ein Hafen{' in der Nacht' * n}." for n in range(4)]
     answers += ["I'm sorry, but I can't help with that.", (400, b"no")]
-    # The English given captions fail too, so that they do not replace the refusal.
     captions: Any = {
+        # The order of the requests varies, and no given caption may replace the refusal.
+        "keep_given_if": "false",
         "operator": openai(url, language="de"),
         "similarity": TextSimilarity(),
         "rules": RULES,
