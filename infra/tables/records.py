@@ -158,9 +158,10 @@ def lineage(inputs: Iterable[TableRecord]) -> dict[str, str]:
     """Map the input tables, and all tables that they depend on, to their `settings` hashes."""
     settings_by_table: dict[str, str] = {}
     for record in inputs:
-        settings_by_table.update(record.inputs)
-        # Overrides are data. The first one must not turn later tables into other variants.
+        # Overrides are data. The first one must not turn later tables into other variants, or tie
+        # the scores of one source to the settings of another.
         if not Tables.OVERRIDES.includes(record.table):
+            settings_by_table.update(record.inputs)
             settings_by_table[record.table] = record.settings
     return settings_by_table
 
