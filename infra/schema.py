@@ -48,6 +48,9 @@ FORGOTTEN = "forgotten"
 NO_CLIP = "no_clip"
 """The error type of a video that consists only of short shots and transitions."""
 
+NOT_IN_SUBSET = "not_in_subset"
+"""The error type and rejection reason of a sample that a ``subset`` of its source leaves out."""
+
 PACK_LIMITS = (
     "too_small_for_level",
     "too_elongated",
@@ -65,7 +68,7 @@ OVERRIDE = "override"
 CORRECTED = "corrected_caption"
 """An optional input column of operators, with the captions that a person has corrected."""
 
-REJECTIONS = (FORGOTTEN, NO_CLIP, COORDINATES_LOST, *PACK_LIMITS)
+REJECTIONS = (FORGOTTEN, NOT_IN_SUBSET, NO_CLIP, COORDINATES_LOST, *PACK_LIMITS)
 """Types of errors that reject a row for its content; a retry would not change them."""
 
 # A decoded image (RGB, uint8, row-major). It is passed between operators, and never stored.
@@ -109,6 +112,19 @@ WORKSPACE = "workspace:"
 PAIR_FILE = pa.struct(
     [("uri", pa.string()), ("offset", pa.int64()), ("length", pa.int64()), ("column", pa.string())]
 )
+
+SOURCE_TEXTS = "source_texts"
+"""The column of `SAMPLES` with all captions that a sample's source and its joined tables have."""
+SOURCE_TEXT = pa.struct(
+    [
+        ("text", pa.string()),
+        ("origin", pa.string()),  # It is "given" or "joined".
+        ("weight", pa.float64()),
+        ("metadata", pa.string()),  # The fields of a further row, if the text comes from one.
+    ]
+)
+SOURCE_TEXT_SCORES = "source_text_scores"
+"""The score column with the similarities of all `SOURCE_TEXTS`, by which rules judge each one."""
 
 SAMPLES = make_schema(
     column(
@@ -172,6 +188,13 @@ SAMPLES = make_schema(
     ),
     column("caption", pa.string(), "", "The caption or instruction from the source, if any."),
     column("metadata", pa.string(), "JSON", "All other metadata of the sample."),
+    column(
+        SOURCE_TEXTS,
+        pa.list_(SOURCE_TEXT),
+        "",
+        "All given and joined captions. Those with the weight 0 are not trained on. Null if there "
+        "is at most one given caption. The view `texts` is easier to query.",
+    ),
     ERROR,
 )
 
@@ -366,9 +389,15 @@ DUPLICATES = make_schema(
 )
 
 INHERITED_CAPTIONS = make_schema(
-    column("sample_id", pa.string(), "", "The id of a kept image."),
-    column("captions", pa.list_(pa.string()), "", "The captions that it gets from its copies."),
-    column("inherited_from", pa.list_(pa.string()), "", "The id of the copy with each caption."),
+    column("sample_id", pa.string(), "", "The id of a kept image without a caption of its own."),
+    column("caption", pa.string(), "", "The caption that it gets from a copy."),
+    column("inherited_from", pa.string(), "", "The id of that copy."),
+)
+
+TEXTS = make_schema(
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column("text", pa.string(), "", "A caption, an instruction or a transition of the sample."),
+    column("origin", pa.string(), "", "given, joined, inherited, generated or corrected."),
 )
 
 # `operators.video.flow.motion_statistics` documents these columns.

@@ -31,6 +31,7 @@ from nextscale.infra.schema import (
     LABELS,
     OVERRIDES,
     SAMPLES,
+    TEXTS,
     TOKENS,
     TRAININGS,
     column,
@@ -137,6 +138,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         score_schema((Shots(),)).insert(1, SAMPLES.field("source")),
     ),
     ("archives", "archives/<source>/", "Images in tars to which pairs refer.", SAMPLES),
+    ("unjoined", "unjoined/<source>/", "Samples before their `annotations` are joined.", SAMPLES),
     ("links", "links/<source>/", "Samples before their images are downloaded.", SAMPLES),
     ("samples", "samples/<source>/", "One row per sample of a source.", SAMPLES),
     ("downloads", "samples/<source>/", "One row per image with a URL.", DOWNLOADS),
@@ -145,6 +147,12 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         "samples/<source>/, scores/<source>/",
         "One row for each sample and each file, text or footage that it contains.",
         CONTENTS,
+    ),
+    (
+        "texts",
+        "samples/, overrides/, inherited_captions/, captions/",
+        "One row for each text of a sample, in any dataset. `forget --where` searches them all.",
+        TEXTS,
     ),
     (
         "duplicates_<kind>",
@@ -156,7 +164,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     (
         "inherited_captions",
         "inherited_captions/<dataset>/",
-        "One row per kept image that gets captions from its copies.",
+        "One row per kept image that gets a caption from a copy.",
         INHERITED_CAPTIONS,
     ),
     (

@@ -12,7 +12,7 @@ from functools import cache
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import training
+from nextscale.infra.sql import texts, training
 from nextscale.infra.sql.contents import contents_sql
 from nextscale.infra.sql.databases import open_database
 from nextscale.infra.sql.footage import footage_sql
@@ -32,12 +32,13 @@ from nextscale.infra.tables.names import TRACES, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
 # These tables have the path <kind>/<name>/<group>, and each group gets its own view.
-_BY_GROUP = ("joined", "filters", "scores", "duplicates")
+_BY_GROUP = ("filters", "scores", "duplicates")
 _FOOTAGE_KINDS = (*KINDS, "videos", "shots")
 # The kinds of tables that each derived view reads.
 _KINDS_BY_VIEW = {
     "scores": ("samples", "scores"),
     "contents": ("samples", "scores"),
+    "texts": texts.KINDS,
     "candidates": ("frames",),
     "downloads": ("samples",),
     "token_noise_variants": ("tokens",),
@@ -227,6 +228,10 @@ def make_views(
     if "scores" in kinds and "samples" in tables:
         hashed = [*tables["samples"], *tables.get("scores", ())]
         views.append(View("contents", contents_sql(storage, hashed)))
+
+    if kinds >= set(texts.KINDS) and "samples" in tables:
+        with_texts = [record for kind in texts.KINDS for record in tables.get(kind, ())]
+        views.append(View("texts", texts.texts_sql(storage, with_texts)))
 
     by_path = {record.table: record for records in tables.values() for record in records}
     views += _outcome_views(storage, by_path, kinds, at_s)

@@ -14,6 +14,7 @@ from nextscale.infra.schema import (
     PACK_LIMITS,
     REJECTIONS,
     SIGNATURES,
+    SOURCE_TEXT_SCORES,
     WORKSPACE,
 )
 from nextscale.infra.sql.queries import literal, quote, scan, scan_files, scan_without_media
@@ -31,8 +32,8 @@ COLUMNS = frozenset(
     "num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
-NOT_SCORES = (CONTENT_HASHES.name, *SIGNATURES)
-"""Columns of score groups that only serve to compare samples."""
+NOT_SCORES = (CONTENT_HASHES.name, SOURCE_TEXT_SCORES, *SIGNATURES)
+"""Columns of score groups that only serve to compare samples or to choose their captions."""
 ERROR_REASON = "error.stage || ':' || error.type"
 """SQL for the reason that the column ``error`` gives, or null."""
 

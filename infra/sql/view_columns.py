@@ -44,7 +44,7 @@ WIDENED = {"tokens": ("num_tokens", "num_loss")}
 # The column for a table's name, unless that is `dataset`. "" means that the rows contain the name.
 _NAME_COLUMNS: dict[str, str] = {
     **dict.fromkeys(
-        (Tables.ARCHIVES, Tables.JOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""
+        (Tables.ARCHIVES, Tables.UNJOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""
     ),
     **dict.fromkeys((Tables.DURATIONS, Tables.CUTS, Tables.SHOTS, Tables.SCORES), "source"),
     **dict.fromkeys((Tables.TRAININGS, Tables.COMPARISONS), "experiment"),

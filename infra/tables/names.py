@@ -15,7 +15,7 @@ class Tables(StrEnum):
     """
 
     ARCHIVES = auto()  # <source>
-    JOINED = auto()  # <source>/<number of joined annotations>
+    UNJOINED = auto()  # <source>
     LINKS = auto()  # <source>
     VIDEOS = auto()  # <source>
     DURATIONS = auto()  # <source>
@@ -70,7 +70,7 @@ class TableName(NamedTuple):
 
     kind: str  # A value of `Tables`.
     name: str = ""  # The name of the source, dataset, model or experiment.
-    group: str = ""  # Only joins, filters, scores and duplicates have a group.
+    group: str = ""  # Only filters, scores and duplicates have a group.
 
 
 def parse_table(table: str) -> TableName:
@@ -79,7 +79,13 @@ def parse_table(table: str) -> TableName:
 
 
 STAGES = {
-    "index_sources": (Tables.ARCHIVES, Tables.JOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES),
+    "index_sources": (
+        Tables.ARCHIVES,
+        Tables.UNJOINED,
+        Tables.LINKS,
+        Tables.VIDEOS,
+        Tables.SAMPLES,
+    ),
     "split_into_clips": (Tables.DURATIONS, Tables.CUTS, Tables.SHOTS),
     "score": (
         Tables.SCORES,

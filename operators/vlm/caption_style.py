@@ -130,7 +130,7 @@ def fill_styles(
         MissingValueError: None of the styles can be filled.
     """
     values = {**row, "metadata": parse_metadata(row.get("metadata"))}
-    # If several source rows describe one image, the row that was kept may itself lack a caption.
+    # The sample's first caption is not among the choices if its weight is 0.
     if row.get(CHOICES):
         values["caption"] = row[CHOICES][0]["text"]
 

@@ -14,8 +14,10 @@ from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.first_samples import check_samples, first_media, samples_to_check
 from nextscale.pipelines.sources.index import Listings, list_sources
+from nextscale.pipelines.sources.joined_values import ALT_TEXT, JOINED_CAPTION
 from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
@@ -116,8 +118,7 @@ def _check_metadata_fields(recipe: ImageRecipe, listings: Listings) -> None:
     required = {name.split(".")[1] for name in recipe.documents.operator.text_fields if "." in name}
     if boxes:
         required.add(boxes)
-    # Only the run reads annotations, which may be large. They can add any field.
-    if not required or any(source.annotations for source in recipe.sources):
+    if not required:
         return
 
     fields_by_source = {
@@ -139,10 +140,13 @@ def _check_metadata_fields(recipe: ImageRecipe, listings: Listings) -> None:
 
 
 def _field_names(source: Source, entries: list[SourceEntry]) -> set[str]:
-    """Return the names of all metadata fields in a source's first samples."""
+    """Return the names of the metadata fields that a source's first samples and rows provide."""
+    notes = list(first_notes(source, entries))
     names: set[str] = set()
-    for sample in samples_to_check(source, entries):
-        names.update(json.loads(sample.get("metadata") or "{}"))
+    for row in (*samples_to_check(source, entries), *notes):
+        names.update(json.loads(row.get("metadata") or "{}"))
+    for settings in source.annotations if any(note["caption"] for note in notes) else ():
+        names.add(ALT_TEXT if settings.caption_column else JOINED_CAPTION)
     return names
 
 

@@ -6,7 +6,14 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CONTENT_HASHES, ERROR, SAMPLES, column, unit_and_meaning
+from nextscale.infra.schema import (
+    CONTENT_HASHES,
+    ERROR,
+    SAMPLES,
+    SOURCE_TEXT_SCORES,
+    column,
+    unit_and_meaning,
+)
 from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
@@ -18,7 +25,14 @@ from nextscale.pipelines.sources.parts import DatasetPart
 
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "table_row", "caption", "metadata")
 EMBEDDING = "embedding"  # This column is large, and DuckDB cannot read its type from Arrow.
-NOT_FOR_RULES = ("sample_id", "error", CONTENT_HASHES.name, EMBEDDING, "embeddings")
+NOT_FOR_RULES = (
+    "sample_id",
+    "error",
+    CONTENT_HASHES.name,
+    SOURCE_TEXT_SCORES,
+    EMBEDDING,
+    "embeddings",
+)
 GROUP_COUNTS = ("group_size", "group_captions")
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 

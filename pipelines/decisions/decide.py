@@ -28,7 +28,7 @@ import pyarrow as pa
 import xxhash
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, OVERRIDE, digest
+from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, NOT_IN_SUBSET, OVERRIDE, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -511,14 +511,14 @@ def decisions_sql(
         # Only passed rows need their random number, which costs an MD5 hash each.
         passed = f"error IS NULL AND (len(failed_rules) = 0 OR {is_rescued})"
         uses = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
-    # A forgotten sample and a video without a clip have an error, but count as rejected.
+    # Some samples have an error so that nothing reads them, but they count as rejected.
     return f"""
         SELECT sample_id,
-          CASE WHEN error.type IN ('{FORGOTTEN}', '{NO_CLIP}') THEN 'rejected'
+          CASE WHEN error.type IN ('{FORGOTTEN}', '{NOT_IN_SUBSET}', '{NO_CLIP}') THEN 'rejected'
                WHEN error IS NOT NULL THEN 'failed'
                WHEN is_rescued THEN 'kept'
                WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
-          CASE WHEN error.type = '{FORGOTTEN}' THEN error.type
+          CASE WHEN error.type IN ('{FORGOTTEN}', '{NOT_IN_SUBSET}') THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type
                WHEN is_rescued THEN NULL
                WHEN len(failed_rules) > 0 THEN failed_rules[1]

@@ -16,7 +16,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import FORGOTTEN, OVERRIDE
+from nextscale.infra.schema import FORGOTTEN, NOT_IN_SUBSET, OVERRIDE
 from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.operators.operator import NamedOperator
 from nextscale.pipelines.decisions.values import value_sql, walk
@@ -54,10 +54,10 @@ class Rule:
     by: str | None = None  # SQL expression that ranks rows for `top`. The highest values are kept.
 
     def __post_init__(self) -> None:
-        if not self.name or ":" in self.name or self.name in ("balance", FORGOTTEN, OVERRIDE):
+        reserved = ("balance", FORGOTTEN, NOT_IN_SUBSET, OVERRIDE)
+        if not self.name or ":" in self.name or self.name in reserved:
             raise ConfigError(
-                f"rule name {self.name!r}: use text without `:`, except `balance`, "
-                "`forgotten` and `override`"
+                f"rule name {self.name!r}: use text without `:`, except {', '.join(reserved)}"
             )
         is_condition = self.keep is not None and self.top is None and self.by is None
         is_quantile = self.keep is None and self.top is not None and self.by is not None

@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import REJECTIONS, REPEATED_KEY
+from nextscale.infra.schema import NOT_IN_SUBSET, REJECTIONS, REPEATED_KEY
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account
 from nextscale.pipelines.engine.operator_times import OperatorTimes
@@ -244,3 +244,16 @@ class RunCosts:
             "retry": str(retry) if retry else None,
             "operator_times": operator_times,
         }
+
+
+def is_left_out(rows: pa.Table) -> pa.ChunkedArray:
+    """Return which rows are outside of their source's subset."""
+    return pc.equal(pc.struct_field(rows["error"], "type"), NOT_IN_SUBSET).fill_null(False)
+
+
+def count_failed(rows: pa.Table) -> int:
+    """Return the number of rows with an error. Those outside of a subset have not failed."""
+    if "error" not in rows.column_names:
+        return 0
+    errors = rows["error"].filter(pc.invert(is_left_out(rows)))
+    return int(len(errors) - errors.null_count)

@@ -16,6 +16,7 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 import xxhash
+from numpy.typing import NDArray
 
 from nextscale.infra.schema import CHOICES, CORRECTED, DOCUMENTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
@@ -159,6 +160,9 @@ def row_versions(storage: Storage, record: TableRecord, part: int) -> pa.Array:
         digests = read_row_inputs(storage, record.path(part))[CONTENT_DIGEST].to_numpy()
     except FileNotFoundError:
         return pa.array(np.zeros(record.parts[part].num_rows, np.uint64))
-    # Equal inputs give other values if the operators have changed.
-    operators_hash = np.uint64(int(digest(record.row_spec)[:16], 16))
-    return pa.array(digests ^ operators_hash)
+    return pa.array(with_operators(digests, record.row_spec))
+
+
+def with_operators(digests: NDArray[np.uint64], row_spec: str) -> NDArray[np.uint64]:
+    """Mix a table's operators into its rows' digests. Doing so twice restores the digests."""
+    return digests ^ np.uint64(int(digest(row_spec)[:16], 16))

@@ -40,7 +40,7 @@ from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_cr
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.one_pass import FollowerWorker
 from nextscale.pipelines.engine.operator_times import MEASURED, TIMES_TYPE
-from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.pool import Retry, count_failed
 from nextscale.pipelines.engine.reuse import (
     OLD,
     PreviousRows,
@@ -304,7 +304,7 @@ class UnitWorker:
 
         costs = {
             **{name: [getattr(work, name)] for name in _SUMMARY_FIELDS},
-            "num_failed": [_num_failed(rows)],
+            "num_failed": [count_failed(rows)],
             "batches": pa.array([work.batches], pa.list_(pa.list_(pa.float64()))),
             "write_s": [time.perf_counter() - started_s],
             "finished": pa.array([pickled_part], pa.binary()),
@@ -599,15 +599,9 @@ def _cpu_time() -> float:
     return time.process_time() + times.children_user + times.children_system
 
 
-def _num_failed(table: pa.Table) -> int:
-    if "error" not in table.column_names:
-        return 0
-    return int(len(table) - table["error"].null_count)
-
-
 def _list_errors(table: pa.Table) -> list[dict[str, str]]:
     """Return the errors of failed rows, leaving out rejections and repeated keys."""
-    if not _num_failed(table):
+    if not count_failed(table):
         return []
     errors: list[dict[str, str]] = table["error"].filter(Retry().mask(table["error"])).to_pylist()
     return errors
@@ -683,7 +677,7 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
         num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed_keys))).as_py()
     metadata = {
         "version": part_version(file_digest, table),
-        "num_failed": str(_num_failed(table)),
+        "num_failed": str(count_failed(table)),
         "num_retried": str(len(split.retried)),
         "num_recovered": str(num_recovered),
     }

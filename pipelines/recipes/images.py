@@ -16,6 +16,7 @@ from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.image.source_text_similarity import SourceTextSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.operator import Operator, encoder_of, use_encoder, with_encoders
 from nextscale.operators.vlm.caption import Caption
@@ -190,6 +191,15 @@ class ImageRecipe(Recipe):
             operator for operator in group.operators if isinstance(operator, ImageEmbedding)
         )
         return {operator.encoder.column for operator in embedders if operator.encoder}
+
+    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+        """Also score the further captions of an image, if the group scores its first one."""
+        operators: list[Operator] = []
+        for operator in super().score_operators(group):
+            operators.append(operator)
+            if isinstance(operator, CaptionSimilarity) and operator.of == "caption":
+                operators.append(SourceTextSimilarity(operator))
+        return tuple(operators)
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return image_operators(self.probe, group.operators)

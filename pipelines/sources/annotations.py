@@ -4,52 +4,52 @@ Their rows become *notes*: a key, a caption and metadata, as a sidecar file woul
 """
 
 import itertools
-import json
 import posixpath
+import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
+import msgspec
 import pyarrow as pa
 
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import clean_name, file_name
 from nextscale.pipelines.sources.formats import numpy_arrays
 from nextscale.pipelines.sources.formats.file_types import split_name, table_kind, table_suffix
-from nextscale.pipelines.sources.formats.metadata import (
-    Note,
-    caption_column,
-    given_choices,
-    split_caption,
-    to_json,
-)
+from nextscale.pipelines.sources.formats.metadata import caption_column, split_caption, to_json
 from nextscale.pipelines.sources.formats.tables import find_file, read_table, table_reader
 from nextscale.pipelines.sources.formats.text_encoding import AUTO
 from nextscale.pipelines.sources.keys import parse_key
 from nextscale.pipelines.sources.media_files import MISSING
 from nextscale.pipelines.sources.selection import select_files, warn_once
 from nextscale.pipelines.sources.source import (
+    SHARD,
     TABLE_KINDS,
     Annotations,
     File,
     Record,
+    Row,
     Source,
     SourceEntry,
 )
 
-CHECKED_ROWS = 100
-PAIRED_FILES = 16  # A star stands for a tar or table if one of this many has its own file.
+CHECKED_ROWS = 1_000
 BATCH_ROWS = 16_384
 NOTES = pa.schema(
     [
-        ("key", pa.string()),  # It is null if the row is unreadable.
+        ("key", pa.string()),  # It is null if the row has none, or is unreadable.
         ("line", pa.int64()),  # The 1-based number of the row in its table.
         ("caption", pa.large_string()),
         ("metadata", pa.large_string()),
         ("problem", pa.string()),
+        ("is_damaged", pa.bool_()),  # Whether this stands for rows that cannot be read.
     ]
 )
+_ARCHIVE = re.compile(r".*?\.(zip|tar|tgz|tar\.\w+)/", re.IGNORECASE)
+_SUFFIX = re.compile(r"\.\w+(\.(gz|bz2|xz|zst))?$")
 
 
 class AnnotationTable(NamedTuple):
@@ -57,7 +57,7 @@ class AnnotationTable(NamedTuple):
 
     reader: Source  # It has the folder and the options with which the file is read.
     uri: str
-    file: File | None  # It is None if the file is missing.
+    file: File | None  # It is None if the file has vanished.
     scope: str = ""  # The only tar or table to whose samples the rows may refer, if any.
 
 
@@ -69,18 +69,24 @@ def find_tables(
     ``entries`` are the source's own files, of which each may have its own table.
     """
     reader = _reader(source, settings, source.storage.root)
+    shards = list(dict.fromkeys(entry.uri for entry in entries))
+    if settings.by == "line" and source.kind not in ("list", "csv", "parquet"):
+        raise ValueError(f"kind `{source.kind}` has no numbered lines: join by path or id")
+    if SHARD in settings.path:
+        return _find_own_tables(source, settings, reader, shards)
+    if settings.by == "line":
+        if len(shards) > 1 or not _is_table(settings.path):
+            raise ValueError(
+                f"the lines of {settings.path} only fit one table: name one file here and in "
+                f"`tables`, or write {SHARD} for the name of each table"
+            )
+        return _find_own_tables(source, settings, reader, shards)
+
     is_folder = source.storage.fs.isdir(_absolute_path(source, settings.path))  # As in a.lance/.
     if "*" not in settings.path and _is_table(settings.path) and not is_folder:
         table = open_table(source, settings)
         if table.file:
             return (table,)
-
-    if "*" in settings.path and source.kind != "folder":
-        scopes = list(dict.fromkeys(entry.uri for entry in entries))
-        uris = [settings.path.replace("*", posixpath.splitext(scope)[0]) for scope in scopes]
-        if any(_is_table(uri) and find_file(reader, uri) for uri in uris[:PAIRED_FILES]):
-            files = (find_file(reader, uri) for uri in uris)
-            return tuple(map(AnnotationTable, itertools.repeat(reader), uris, files, scopes))
 
     reader = _reader(source, settings, _absolute_path(source, settings.path))
     if all(reader.storage.exists(place.folder) for place in reader.places):
@@ -99,6 +105,25 @@ def find_tables(
         f"{settings.path} is not a table there: set `annotations.path` to a JSON, CSV, Parquet, "
         "NumPy or text file, or to a folder or pattern of tables, relative to this folder"
     )
+
+
+def _find_own_tables(
+    source: Source, settings: Annotations, reader: Source, shards: Sequence[str]
+) -> tuple[AnnotationTable, ...]:
+    """Return the table of each tar or table that has one. Raises ValueError if none has."""
+    if source.kind == "folder" or not _is_table(settings.path):
+        raise ValueError(f"{settings.path}: {SHARD} is for one table beside each tar or table")
+    tables = []
+    for shard in shards:
+        uri = settings.path.replace(SHARD, _SUFFIX.sub("", shard))
+        tables.append(AnnotationTable(reader, uri, find_file(reader, uri), scope=shard))
+
+    missing = [table.uri for table in tables if table.file is None]
+    if len(missing) == len(tables):
+        raise ValueError(f"{missing[0]} is not a table there: correct `annotations.path`")
+    if missing:
+        warn_once(f"  {settings.path}: {len(missing):,} tables are missing, such as {missing[0]}")
+    return tuple(table for table in tables if table.file)
 
 
 def open_table(source: Source, settings: Annotations) -> AnnotationTable:
@@ -135,16 +160,7 @@ def _reader(source: Source, settings: Annotations, path: str) -> Source:
 def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
     """Raise ValueError if the first table of any of the ``annotations`` cannot be joined."""
     for settings in source.annotations:
-        table = next(table for table in find_tables(source, settings, entries) if table.file)
-        if settings.by == "line" and source.kind not in ("list", "csv", "parquet"):
-            raise ValueError(f"kind `{source.kind}` has no numbered lines: join by name or id")
-        has_several_tables = len({entry.uri for entry in entries}) > 1 and not table.scope
-        if settings.by == "line" and has_several_tables:
-            raise ValueError(
-                f"the lines of {settings.path} only fit one table: set `tables` to that table, "
-                "or join by name or id"
-            )
-
+        table = find_tables(source, settings, entries)[0]
         options = [] if settings.by == "line" else ["column"]
         if settings.caption_column:
             options.append("caption_column")
@@ -152,11 +168,19 @@ def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
         for option in options if records else ():
             values = [find_value(record.values, getattr(settings, option))[1] for record in records]
             if all(value is None for value in values):
-                raise ValueError(_explain(settings, records[0], 0, option))
+                raise ValueError(_explain(settings, records[0], 1, option))
+
+
+def first_notes(source: Source, entries: Sequence[SourceEntry]) -> Iterator[Row]:
+    """Yield the first rows of each of the ``annotations``, with the fields of `NOTES`."""
+    for settings in source.annotations:
+        rows = _parse_rows(source, settings, find_tables(source, settings, entries)[0])
+        for row in itertools.islice(rows, CHECKED_ROWS):
+            yield dict(zip(NOTES.names, row, strict=True))
 
 
 def read_notes(source: Source, settings: Annotations, table: AnnotationTable) -> Iterator[pa.Table]:
-    """Yield all rows of a table in batches of `NOTES`. Damage gives a row without a key."""
+    """Yield all rows of a table in batches of `NOTES`. Damage gives a row that says so."""
     notes = _parse_rows(source, settings, table)
     while batch := list(itertools.islice(notes, BATCH_ROWS)):
         yield pa.table(list(zip(*batch, strict=True)), NOTES)
@@ -167,31 +191,65 @@ def _parse_rows(
 ) -> Iterator[tuple[Any, ...]]:
     """Yield the values of `NOTES` for each row of a table."""
     line = 0
+    # The rows of a table mostly have the same columns.
+    find_caption = lru_cache(partial(caption_column, table.reader))
     try:
-        for number, record in enumerate(_read_records(settings, table)):
-            line = line_of(record, number)
-            fields = dict(record.values)
-            column, value = find_value(fields, settings.column)
-            key = parse_key(line if settings.by == "line" else file_name(value))
+        for line, record in _number_lines(table.uri, _read_records(settings, table)):
+            column, value = find_value(record.values, settings.column)
+            key = _table_key(source, settings, line if settings.by == "line" else value)
             if record.error or key is None:
-                yield None, line, None, None, _explain(settings, record, number)
+                problem = _explain(settings, record, line)
+                yield None, line, None, None, problem, record.error is not None
                 continue
+            fields = dict(record.values)
             fields.pop(column, None)
-            key = normalize_name(source, key) if settings.by == "name" else storable(key)
-            yield key, line, *_parse_fields(table, key, fields)
+            try:
+                caption, others = split_caption(find_caption(tuple(fields)), fields)
+                yield key, line, caption, to_json(others), None, False
+            except ValueError as error:
+                yield key, line, None, None, storable(f"{table.uri} ({key}): {error}"), False
     except (ValueError, *MISSING) as error:  # The earlier rows remain valid.
-        yield None, line, None, None, storable(str(error))
+        yield None, line, None, None, storable(str(error)), True
 
 
-def _parse_fields(
-    table: AnnotationTable, key: str, fields: Mapping[str, Any]
-) -> tuple[str | None, str | None, str | None]:
-    """Return the caption, the metadata and the problem of a row."""
-    try:
-        caption, others = split_caption(caption_column(table.reader, fields), fields)
-        return caption, to_json(others), None
-    except ValueError as error:
-        return None, None, storable(f"{table.uri} ({key}): {error}")
+def _table_key(source: Source, settings: Annotations, value: Any) -> str | None:
+    """Return the key in a table's cell, or None if it has none."""
+    key = parse_key(file_name(value))
+    if key is None or settings.by in ("key", "id", "line"):
+        return key and storable(key)
+    return normalize_name(source, key)
+
+
+def sample_key(source: Source, settings: Annotations, sample: Row) -> str | None:
+    """Return the one value by which a table refers to a row of `samples`, or None if it has none.
+
+    The value never depends on other samples, so a row cannot move to another one.
+    """
+    if settings.by == "line":
+        return str(int(sample["table_row"].rpartition("#")[2]) + 1)
+    if settings.by == "key":
+        return str(sample["key"])
+    if settings.by == "id":
+        _, value = find_value(msgspec.json.decode(sample["metadata"] or "{}"), settings.id_column)
+        return _table_key(source, settings, value)
+
+    by = settings.by
+    path = sample["uri"]
+    if sample["files"]:  # The mask of an edit follows its output.
+        path = sample["files"][-2 if source.pair_columns.mask else -1]["uri"]
+    elif source.kind == "webdataset":
+        path = sample["key"]
+        by = "name" if by == "stem" else by  # This path has no extension.
+    return normalize_name(source, part_of_path(path, by))
+
+
+def part_of_path(path: str, by: str) -> str:
+    """Return the whole `path` of a file, or its `member`, `name` or `stem` (see `Annotations`)."""
+    if by == "member":
+        return _ARCHIVE.sub("", path, count=1)
+    if by == "name":
+        return posixpath.basename(path)
+    return split_name(posixpath.basename(path))[0] if by == "stem" else path
 
 
 def _read_records(settings: Annotations, table: AnnotationTable) -> Iterator[Record]:
@@ -203,15 +261,26 @@ def _read_records(settings: Annotations, table: AnnotationTable) -> Iterator[Rec
     return read_table(table.reader, table.file)
 
 
-def line_of(record: Record, number: int) -> int:
-    """Return the 1-based line of a table's record ``number``. Only lists count blank lines."""
-    is_numbered = isinstance(record.position, int) and table_kind(record.table) == "list"
-    return 1 + (int(record.position) if is_numbered else number)
+def count_lines(source: Source, uri: str) -> int:
+    """Return the number of rows in one of a source's own tables, up to the last with content."""
+    file = find_file(source, uri)
+    rows = read_table(source, file) if file else ()
+    return max((line for line, _ in _number_lines(uri, rows)), default=0)
+
+
+def _number_lines(uri: str, records: Iterable[Record]) -> Iterator[tuple[int, Record]]:
+    """Yield each record of a table with its 1-based line. Only lists count blank lines."""
+    is_list = table_kind(uri) == "list"
+    for number, record in enumerate(records):
+        position = record.position if is_list and isinstance(record.position, int) else number
+        yield position + 1, record
 
 
 def normalize_name(source: Source, name: str) -> str:
     """Return the form in which names are compared. macOS, for example, decomposes accents."""
-    name = clean_name(name).removeprefix(source.remove_prefix)
+    name = clean_name(name)
+    if source.remove_prefix and name.startswith(source.remove_prefix):
+        name = name.removeprefix(source.remove_prefix).lstrip("/")
     if source.kind == "webdataset":  # The key of a sample in a tar has no extension.
         stem, suffix = split_name(name)
         name = stem if suffix in source.modality.suffixes else name
@@ -223,30 +292,9 @@ def storable(text: str) -> str:
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
-def merge_rows(source: Source, settings: Annotations, notes: Sequence[Note]) -> Note:
-    """Merge a sample's rows. Each field has its last value, but an image keeps all captions."""
-    last = notes[-1]
-    if len(notes) > 1:
-        fields = {k: v for note in notes for k, v in json.loads(note.metadata or "{}").items()}
-        caption = next((note.caption for note in reversed(notes) if note.caption), None)
-        last = last._replace(caption=caption, metadata=to_json(fields))
-    may_have_list = "[" in (last.metadata or "")
-    if not source.modality.is_image or not (len(notes) > 1 or may_have_list):
-        return last
-    rows = ((note.caption, note.metadata) for note in notes)
-    choices = given_choices(settings.caption_column, rows)
-    return last._replace(several=tuple(choices)) if len(notes) > 1 or len(choices) > 1 else last
-
-
-def path_endings(path: str) -> list[str]:
-    """Return a path with fewer and fewer of its folders, such as a/b/c, b/c and c."""
-    names = path.split("/")
-    return ["/".join(names[start:]) for start in range(len(names))]
-
-
-def _explain(settings: Annotations, record: Record, number: int, option: str = "column") -> str:
-    """Return why a table's record ``number`` has no value for the column of an ``option``."""
-    place = f"{record.table}: row {number}"
+def _explain(settings: Annotations, record: Record, line: int, option: str = "column") -> str:
+    """Return why the record in a table's ``line`` has no value for the column of an ``option``."""
+    place = f"{record.table}: row {line}"
     if record.error:
         return f"{place} is damaged ({record.error['message']})"
     column, _, _ = getattr(settings, option).partition("|")

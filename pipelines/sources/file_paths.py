@@ -80,6 +80,8 @@ class FileFinder:
 
     def find(self, table: str, name: str) -> str:
         """Return the path of the file that a table names, relative to the source if possible."""
+        if "://" in name and not self.source.remove_prefix:  # A crawl has billions of these.
+            return name + self.source.add_suffix
         paths = candidate_paths(self.source, posixpath.dirname(table), name)
         if len(paths) == 1:
             return paths[0]

@@ -13,13 +13,14 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.operators.web.download_images import is_url
+from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import (
     BARE_SAMPLES,
     files_table,
     index_files,
     index_spec,
-    stored_index,
+    latest_index,
 )
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import warn_once
@@ -81,7 +82,7 @@ def check_samples(
         ConfigError: If none of the samples is readable, if none has a required caption, or if a
             changed ``path`` would give existing samples new ids.
     """
-    record = stored_index(storage, source, Tables.SAMPLES.of(source.name))
+    record = latest_index(storage, source, Tables.SAMPLES.of(source.name))
     if record is not None:
         _check_root(storage, source, entries, record)
     # A source that is already indexed with the same settings needs no further checks.
@@ -99,9 +100,10 @@ def check_samples(
         warn_once(f"  source `{source.name}`: the faces in `{FACES}` stay visible: {fix}")
 
     valid_samples = [sample for sample in samples if not sample.get("error")]
-    # Annotations may give captions, but are only read once, by the run.
-    if needs_captions and valid_samples and not source.annotations:
-        _require_caption(source, valid_samples)
+    if needs_captions and valid_samples:
+        _require_caption(
+            source, [*valid_samples, *first_notes(source, entries)], len(valid_samples)
+        )
 
 
 def _require_readable_sample(source: Source, samples: list[dict[str, Any]]) -> None:
@@ -124,14 +126,14 @@ def _require_readable_sample(source: Source, samples: list[dict[str, Any]]) -> N
     )
 
 
-def _require_caption(source: Source, samples: list[dict[str, Any]]) -> None:
-    """Raise ConfigError if no sample has a caption, and suggest columns that could provide one."""
-    if any((sample.get("caption") or "").strip() for sample in samples):
+def _require_caption(source: Source, rows: list[dict[str, Any]], num_samples: int) -> None:
+    """Raise ConfigError if no sample or joined row has a caption, and suggest columns for it."""
+    if any((row.get("caption") or "").strip() for row in rows):
         return
 
     text_fields: set[str] = set()
-    for sample in samples:
-        metadata = json.loads(sample.get("metadata") or "{}")
+    for row in rows:
+        metadata = json.loads(row.get("metadata") or "{}")
         text_fields |= {name for name, value in metadata.items() if isinstance(value, str | list)}
 
     if text_fields:
@@ -139,7 +141,7 @@ def _require_caption(source: Source, samples: list[dict[str, Any]]) -> None:
     else:
         advice = "add a column `caption`, or a.txt next to a.jpg"
     raise ConfigError(
-        f"source `{source.name}`: the first {len(samples):,} samples have no caption: "
+        f"source `{source.name}`: the first {num_samples:,} samples have no caption: "
         f"{advice}, or {source.modality.without_captions}"
     )
 

@@ -26,10 +26,12 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
+from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
-from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, text_digests
+from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, path_of, text_digests
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.annotations import check_annotations
 from nextscale.pipelines.sources.archives import contains_images, index_images, list_archives
 from nextscale.pipelines.sources.formats import (
@@ -189,6 +191,36 @@ class IndexInput:
             locate_images(storage, self.source, self.archives, rows)
 
 
+@dataclass(frozen=True)
+class IndexPhase(Phase):
+    """The phase that indexes a source. It first takes over an index that is in another table."""
+
+    moved: TableRecord | None = None
+
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        if self.moved is not None:
+            _copy_index(storage, self.moved, self.table)
+        return run_phase(storage, replace(self, moved=None), retry, costs)
+
+
+def _copy_index(storage: Storage, index: TableRecord, table: str) -> None:
+    """Make an index the outdated previous version of another table."""
+
+    def moved(path: str) -> str:
+        return table + path.removeprefix(index.table)
+
+    listings = index.metadata["files"]
+    paths = [*listings, *index.paths(), *map(path_of, index.paths())]
+    list(parallel_map(_copy_file, ((storage, path, moved(path)) for path in paths)))
+    metadata = index.metadata | {"files": list(map(moved, listings))}
+    save_record(storage, replace(index, table=table, fingerprint="", metadata=metadata))
+
+
+def _copy_file(storage: Storage, source: str, target: str) -> None:
+    if not storage.exists(target):
+        storage.write(target, storage.read(source))
+
+
 def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
     """Derive FILE_VERSION and ``content_hash`` of video samples from a few blocks of each file.
 
@@ -259,7 +291,7 @@ def compact(storage: Storage, source: Source, table: str) -> None:
 
     That run groups the files as if the source were indexed for the first time, but reuses all rows.
     """
-    record = stored_index(storage, source, table)
+    record = latest_index(storage, source, table)
     if record is not None:
         save_record(storage, replace(record, metadata=record.metadata | {"compact": True}))
 
@@ -272,6 +304,14 @@ def stored_index(storage: Storage, source: Source, table: str) -> TableRecord | 
     # An empty record is enough to compute the hash of the settings.
     settings = TableRecord(table, "", index_spec(source), "", ()).settings
     return load_record(storage, table, settings)
+
+
+def latest_index(storage: Storage, source: Source, table: str) -> TableRecord | None:
+    """Return the index from which a source's samples in ``table`` were last written."""
+    unjoined = Tables.UNJOINED.of(source.name)
+    samples = load_record(storage, table)
+    has_joins = samples is not None and unjoined in samples.inputs
+    return stored_index(storage, source, unjoined if has_joins else table)
 
 
 def index_spec(source: Source) -> str:
@@ -333,7 +373,7 @@ def index_phase(
     entries: list[SourceEntry],
     table: str | None = None,
     archives: TableRecord | None = None,
-    grouped_as: str = "",
+    previous: TableRecord | None = None,
 ) -> Phase:
     """Return the phase that creates the samples of a source from its files.
 
@@ -343,16 +383,17 @@ def index_phase(
         entries: The source's files, from `list_source`.
         table: The table to write, by default ``samples/<source>``. It is ``videos/<source>`` if
             `clip_samples` cuts the videos afterwards, ``links/<source>`` if `downloads` fetches
-            the images afterwards, and ``archives/<source>`` for image archives.
+            the images afterwards, ``unjoined/<source>`` if the source has ``annotations``, and
+            ``archives/<source>`` for image archives.
         archives: The index of the archived images to which the samples may refer.
-        grouped_as: A later table with the same parts, in which the files keep their part. Adding
-            ``annotations`` to a source therefore moves no sample.
+        previous: The source's latest index, if it may be in another table. Adding or removing
+            ``annotations`` then moves no sample to another part or id.
     """
     table = table or Tables.SAMPLES.of(source.name)
     if source.kind == "folder" and forgotten.exist(storage):
         entries = _hide_forgotten_files(storage, source, entries)
 
-    previous = stored_index(storage, source, grouped_as or table)
+    previous = previous or stored_index(storage, source, table)
     if previous is not None and previous.metadata["kind"] != source.kind:
         previous = None
     # `layout` counts how often `nextscale workspace compact` has regrouped the files into parts.
@@ -375,7 +416,8 @@ def index_phase(
         unit_rows = min(unit_rows, math.ceil(len(entries) / MIN_REMOTE_UNITS) or 1)
 
     may_repeat_keys = source.may_repeat_keys and not Tables.ARCHIVES.includes(table)
-    return Phase(
+    return IndexPhase(
+        moved=previous if previous and previous.table != table else None,
         table=table,
         key="sample_id",
         schema=SAMPLES,

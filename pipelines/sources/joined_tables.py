@@ -1,14 +1,19 @@
-"""The tables that store the samples of a source after each of its joins (see `sources.join`).
+"""The table that stores the samples of a source with the values of its ``annotations``.
 
-    joined/<source>/0  ─►  joined/<source>/1  ─►  ...  ─►  samples/<source>
+    unjoined/<source>  ─►  samples/<source>
 
-The first table is the index of the source, and each later one adds one entry of ``annotations``.
+Both tables have the same parts, rows and versions of files. Later tables therefore only compute a
+row again if they read a column that a join has changed.
 """
 
+import itertools
+import json
 import logging
 import time
+from collections import Counter
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import Any
 
 import pyarrow as pa
@@ -18,47 +23,51 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, digest
 from nextscale.infra.store.part_files import encode_part, part_file
 from nextscale.infra.store.storage import Storage, content_digest
-from nextscale.infra.tables import records
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.engine.dataflow import Dataflow, Loop, RayData
-from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow, Loop, RayData
+from nextscale.pipelines.engine.pool import Retry, RunCosts, count_failed
 from nextscale.pipelines.engine.row_inputs import (
+    CONTENT_DIGEST,
     part_version,
     path_of,
     read_row_inputs,
+    row_versions,
+    with_operators,
     write_row_inputs,
 )
 from nextscale.pipelines.engine.session import start_ray, uses_ray
-from nextscale.pipelines.engine.table import Table, TableAction
+from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.sources.annotations import read_notes
 from nextscale.pipelines.sources.formats.numpy_arrays import arrays_version
-from nextscale.pipelines.sources.index import index_phase
-from nextscale.pipelines.sources.join import GROUP_BYTES, Join, list_joins
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.join import GROUP_BYTES, Join, empty_match
+from nextscale.pipelines.sources.joined_values import MATCHED, Counts, add_matches
+from nextscale.pipelines.sources.source import Source
 
 logger = logging.getLogger(__name__)
 
 MAX_LOOP_BYTES = 512 << 20
 _EXPANSION = 8  # A Parquet file may need this many times its size as rows with JSON.
-_KEY_BYTES = 200
+_KEY_BYTES = 300
 
 
 @dataclass(frozen=True)
 class JoinedTable(Table):
-    """The samples of a source after one `Join`. It has the parts and the metadata of its input."""
+    """The samples of a source after its joins. It has the parts and the metadata of its index."""
 
     table: str
-    join: Join
-    samples: TableRecord
+    source: Source
+    joins: tuple[Join, ...]
+    index: TableRecord
 
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
-        return (self.samples,)
+        return (self.index,)
 
     @property
     def spec(self) -> dict[str, Any]:
-        return {"annotations": self.join.settings, "source": self.join.source.identity}
+        return {"annotations": self.source.annotations, "source": self.source.identity}
 
     @cached_property
     def row_spec(self) -> str:
@@ -67,116 +76,121 @@ class JoinedTable(Table):
     @cached_property
     def fingerprint(self) -> str:
         files = [
-            f"{table.uri}|{table.file}|{arrays_version(table.reader, table.uri)}"
-            for table in self.join.tables
+            f"{join.step}|{table.uri}|{table.file}|{arrays_version(table.reader, table.uri)}"
+            for join in self.joins
+            for table in join.tables
         ]
-        samples = self.samples
-        return digest(self.row_spec, samples.fingerprint, samples.version, *files)
+        return digest(self.row_spec, self.index.fingerprint, self.index.version, *files)
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
         """Return the stored record, with the current path of its source."""
-        return replace(old, metadata=old.metadata | {"path": self.samples.metadata["path"]})
+        return replace(old, metadata=old.metadata | {"path": self.index.metadata["path"]})
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
-        """Run the join. Raises ConfigError if a name is ambiguous, or if nothing matches."""
+        """Run the joins. Raises ConfigError for a damaged table, a repeated key, or no match."""
         started_s = time.time()
-        stored_bytes = sum(table.file.size_bytes for table in self.join.tables if table.file)
-        num_bytes = _EXPANSION * stored_bytes + _KEY_BYTES * self.samples.num_rows
-        num_groups = ceil_div(num_bytes + 1, GROUP_BYTES)
+        num_bytes = sum(map(self._estimate_bytes, self.joins))
         if num_bytes > MAX_LOOP_BYTES:
             start_ray()
         if num_bytes > MAX_LOOP_BYTES and uses_ray():
-            outcome = self._write_parts(storage, RayData(GROUP_BYTES), num_groups)
+            outcome = self._write_parts(storage, RayData(GROUP_BYTES))
         else:  # On a cluster, this single task runs in a worker instead of the driver.
-            [outcome] = parallel_map(self._write_parts, [(storage, Loop(GROUP_BYTES), num_groups)])
+            [outcome] = parallel_map(self._write_parts, [(storage, Loop(GROUP_BYTES))])
         if isinstance(outcome, ConfigError):
             raise outcome
 
-        num_matched = sum(row["num_matched"] for row in outcome)
-        self._report(num_matched)
-        parts = tuple(Part(**row["part"]) for row in sorted(outcome, key=lambda row: row["number"]))
+        results = sorted((json.loads(row["result"]) for row in outcome), key=itemgetter("number"))
+        counts: Counts = Counter()
+        for result in results:
+            counts.update({(step, name): count for (step, name), count in result["counts"]})
+        self._report(counts)
+        parts = tuple(Part(**result["part"]) for result in results)
         record = TableRecord(
-            self.table, self.fingerprint, self.row_spec, "sample_id", parts, self.samples.metadata
+            self.table, self.fingerprint, self.row_spec, "sample_id", parts, self.index.metadata
         )
-        work = {"rows_matched": num_matched}
-        return records.finish(storage, record, self.spec, self.inputs, started_s, work)
+        return records.finish(storage, record, self.spec, self.inputs, started_s)
 
-    def _report(self, num_matched: int) -> None:
-        """Print the number of matched samples. Raises ConfigError if it is 0."""
-        settings = self.join.settings
-        num_samples = self.samples.num_rows
-        if not num_matched and num_samples > self.samples.num_failed:
-            compared = f"`{settings.id_column}`" if settings.by == "id" else settings.by
-            raise ConfigError(
-                f"source `{self.join.source.name}`: no `{settings.column}` in {settings.path} is "
-                f"the {compared} of a sample: correct `by`, `column` or `id_column`"
+    def _estimate_bytes(self, join: Join) -> int:
+        stored_bytes = sum(table.file.size_bytes for table in join.tables if table.file)
+        return _EXPANSION * stored_bytes + _KEY_BYTES * self.index.num_rows
+
+    def _report(self, counts: Counts) -> None:
+        """Print how many samples each table has matched, and which of its values are not used."""
+        for join in self.joins:
+            rest = ", and the others are left out" if join.settings.subset else ""
+            logger.info(
+                f"  {self.table:<28} {counts[join.step, MATCHED]:,} of {self.index.num_rows:,} "
+                f"samples have a row in {join.settings.path}{rest}"
             )
-        rest = ", and the others are left out" if settings.subset else ""
-        logger.info(
-            f"  {self.table:<28} {num_matched:,} of {num_samples:,} samples have a row in "
-            f"{settings.path}{rest}"
-        )
+        for (step, name), count in sorted(counts.items()):
+            if name != MATCHED:
+                logger.warning(
+                    f"  {self.table:<28} {count:,} samples keep the `{name}` that they have, "
+                    f"although {self.joins[step].settings.path} has another: to get both, rename "
+                    "its column"
+                )
 
-    def _write_parts(
-        self, storage: Storage, flow: Dataflow, num_groups: int
-    ) -> list[dict[str, Any]] | ConfigError:
+    def _write_parts(self, storage: Storage, flow: Dataflow) -> list[dict[str, Any]] | ConfigError:
         """Return a row for each written part. A mistake is returned, because Ray would wrap it."""
-        parts = range(len(self.samples.parts))
+        num_parts = len(self.index.parts)
         read_part = partial(self._read_part, storage)
-        write_part = partial(self._write_part, storage)
-        try:
-            return flow.collect(self.join.run(flow, num_groups, parts, read_part, write_part))
-        except ConfigError as error:
-            return error
+        # A takedown may have removed the only samples that a table lists.
+        has_tombstones = self.index.num_failed > 0 and forgotten.exist(storage)
+        needs_match = self.index.num_rows > self.index.num_failed and not has_tombstones
+
+        all_matches = flow.map_numbers(empty_match, range(num_parts))
+        for join in self.joins:
+            num_groups = ceil_div(self._estimate_bytes(join) + 1, GROUP_BYTES)
+            try:
+                matches = join.match(
+                    flow, num_groups, num_parts, read_part, range(len(join.tables))
+                )
+            except ConfigError as error:
+                return error
+            if needs_match and not matches:
+                return self._explain_no_match(storage, join)
+            all_matches += matches
+        return flow.collect(flow.map_groups(partial(self._write_part, storage), all_matches))
+
+    def _explain_no_match(self, storage: Storage, join: Join) -> ConfigError:
+        """Return an error with an example of the keys on both sides."""
+        settings = join.settings
+        batches = itertools.islice(read_notes(self.source, settings, join.tables[0]), 1)
+        listed = (key for notes in batches for key in notes["key"].drop_null().to_pylist())
+        own = (key for _, _, key, *_ in join.list_keys(self._read_part(storage, 0)))
+        compared = f"`{settings.id_column}`" if settings.by == "id" else settings.by
+        return ConfigError(
+            f"source `{self.source.name}`: no `{settings.column}` in {settings.path}, such as "
+            f"{next(listed, None)!r:.100}, is the {compared} of a sample, such as "
+            f"{next(own, None)!r:.100}: set `by` to path, member, name, stem, key or id, or "
+            "correct `column` or `id_column`"
+        )
 
     def _read_part(self, storage: Storage, number: int) -> pa.Table:
-        return storage.read_table(self.samples.path(number))
+        return storage.read_table(self.index.path(number))
 
-    def _write_part(
-        self, storage: Storage, number: int, samples: pa.Table, is_matched: list[bool]
-    ) -> pa.Table:
+    def _write_part(self, storage: Storage, matches: pa.Table) -> pa.Table:
         """Store a part under the hash of its content, so that an unchanged part keeps its file."""
-        stays = self.join.select(samples, is_matched)
-        samples = samples.filter(stays)
-        # Later tables know by these digests whether the media of a row may have changed.
-        inputs = read_row_inputs(storage, self.samples.path(number)).filter(stays)
+        number = matches[GROUP_KEY][0].as_py()
+        samples, counts = add_matches(self.source, self._read_part(storage, number), matches)
         data = encode_part(samples, SAMPLES, "sample_id")
-        version = part_version(content_digest(data), inputs)
-        origin = self.samples.parts[number].origin
-        num_failed = len(samples) - samples["error"].null_count
-        part = Part(part_file(origin, version), len(samples), num_failed, origin, version, version)
 
+        # With these digests, `row_versions` are those of the index, so no video looks changed.
+        versions = row_versions(storage, self.index, number).to_numpy()
+        inputs = read_row_inputs(storage, self.index.path(number)).drop_columns(CONTENT_DIGEST)
+        digests = pa.array(with_operators(versions, self.row_spec))
+        inputs = inputs.append_column(CONTENT_DIGEST, digests)
+
+        version = part_version(content_digest(data), inputs)
+        origin = self.index.parts[number].origin
+        num_failed = count_failed(samples)
+        part = Part(part_file(origin, version), len(samples), num_failed, origin, version, version)
         path = f"{self.table}/{part.file}"
         if not storage.exists(path_of(path)):
             storage.write(path, data)
             write_row_inputs(
                 storage, path, inputs, {"version": version, "num_failed": str(num_failed)}
             )
-        row = {"number": number, "part": asdict(part), "num_matched": sum(is_matched)}
-        return pa.Table.from_pylist([row])
-
-
-def index_and_join(
-    storage: Storage,
-    source: Source,
-    entries: list[SourceEntry],
-    run: TableAction,
-    table: str,
-    archives: TableRecord | None = None,
-) -> TableRecord:
-    """Index a source, join its annotations, and return the record of the last table.
-
-    Args:
-        storage: The workspace.
-        source: The source.
-        entries: The source's files, from `list_source`.
-        run: The action to apply to each table, normally `materialize`.
-        table: The table that gets the result (see `index_phase`).
-        archives: The index of the archived images to which the samples may refer.
-    """
-    steps = range(len(source.annotations))
-    first, *later = [*(Tables.JOINED.of(source.name, str(step)) for step in steps), table]
-    record = run(storage, index_phase(storage, source, entries, first, archives, grouped_as=table))
-    for name, join in zip(later, list_joins(source, entries), strict=True):
-        record = run(storage, JoinedTable(name, join, record))
-    return record
+        # With JSON, the results of all parts have the same schema.
+        result = {"number": number, "part": asdict(part), "counts": list(counts.items())}
+        return pa.table({"result": [json.dumps(result)]})

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN, SAMPLES
+from nextscale.infra.schema import FORGOTTEN, SAMPLES, SOURCE_TEXTS
 from nextscale.infra.tables import forgotten
 
 # The metadata fields that may name the author and the licence, in order of preference.
@@ -56,7 +56,8 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
         return f"nullif(substr(coalesce({values}), 1, 500), '')"
 
-    names = [name for name in SAMPLES.names if name not in ("caption", "metadata", "error")]
+    left_out = ("caption", SOURCE_TEXTS, "metadata", "error")
+    names = [name for name in SAMPLES.names if name not in left_out]
     columns = ", ".join(f's."{name}"' for name in names)
     # `read_media` needs the metadata of some images to turn them upright.
     metadata = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"

@@ -28,6 +28,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import add_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.id_search import other_rows
+from nextscale.pipelines.engine.pool import count_failed
 from nextscale.pipelines.engine.row_inputs import (
     ROW_INPUTS,
     part_version,
@@ -252,7 +253,7 @@ def _renumber_part(
     file = part_file(part.origin, digest(part.version, str(numbers.to_pydict())))
     path = f"{table}/{file}"
     content_version = part_version(storage.write_part(path, rows, SAMPLES, "sample_id"), rows)
-    num_failed = len(rows) - rows["error"].null_count
+    num_failed = count_failed(rows)
     write_row_inputs(
         storage, path, rows, {"version": content_version, "num_failed": str(num_failed)}
     )

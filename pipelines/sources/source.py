@@ -56,7 +56,7 @@ KINDS = {
     "pairs": "pair",
 }
 TABLE_KINDS = ("parquet", "jsonl", "csv", "list")
-
+SHARD = "{shard}"  # In the path of `Annotations`, this stands for each tar or table of the source.
 
 Row = dict[str, Any]  # One row of the table `samples`.
 Errors = list[dict[str, str] | None]  # For each row, its error (see `failure`) or None.
@@ -137,26 +137,31 @@ class Annotations(TableOptions):
     """Further tables whose rows add captions and metadata to the samples of a source."""
 
     # A table, or a folder or pattern of tables, relative to the source's `path`. The extension
-    # selects the container. If each tar or table has its own file, a star is its path without the
-    # extension, as in *.csv. A .npy file is a list of ids.
+    # selects the container, and a .npy file is a list of ids. If each tar or table of the source
+    # has its own file, {shard} is its path without the extension, as in ../scores/{shard}.csv.
     path: str
-    # How a row finds its sample: by the `name` of the sample's file, with or without folders and
-    # extension; by an `id`; or by having the same `line` as the sample in its list or CSV file.
-    by: Literal["name", "id", "line"] = "name"
-    # The table's column with that name or id.
+    # What `column` must equal: the `path` of the sample's file in the source, such as a/1.jpg or
+    # 0.tar/a/1.jpg; its path as a `member` of its tar or ZIP archive; its `name`, 1.jpg; its
+    # `stem`, 1; the sample's `key`; or its `id`. With `line`, a row belongs to the sample in the
+    # same line of a list or table. The file of an edit is its output.
+    by: Literal["path", "member", "name", "stem", "key", "id", "line"] = "path"
+    # The table's column with that value.
     column: str = "file_name"
-    # For `by: id`, the field of the sample's metadata that has the id.
+    # For `by: id`, the field of the sample's own metadata that has the id.
     id_column: str = "id"
     # The table's column with the caption or instruction. It replaces a sample's own caption, which
     # becomes the metadata field `alt_text`. By default, the usual names are tried, and only samples
     # without a caption get the table's.
     caption_column: str = ""
-    # Whether to leave out the samples that have no row, before any of their media is read.
+    # Whether several rows for one sample are its captions. Otherwise, they stop the run.
+    several_captions: bool = False
+    # Whether to reject the samples that have no row, before any of their media is read.
     subset: bool = False
 
     def covers(self, uri: str) -> bool:
         """Return whether ``path`` names a file of the source."""
-        return fnmatchcase(uri, self.path) or uri.startswith(f"{self.path.rstrip('/')}/")
+        pattern = self.path.replace(SHARD, "*")
+        return fnmatchcase(uri, pattern) or uri.startswith(f"{self.path.rstrip('/')}/")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -174,7 +179,7 @@ class Source(TableOptions):
     """
 
     # Increase this number when the built-in readers produce different samples.
-    version: ClassVar[int] = 9
+    version: ClassVar[int] = 10
 
     # The name of the source. Sample ids are derived from it, so renaming it changes all of them.
     name: str

@@ -35,6 +35,7 @@ from nextscale.infra.tables.records import TableRecord, group_by_source
 from nextscale.pipelines.decisions.columns import EMBEDDING, sparse_versions
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.pool import is_left_out
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
 from nextscale.pipelines.sources.contents import identify_contents
 from nextscale.pipelines.sources.parts import DatasetPart, slices_of
@@ -100,6 +101,7 @@ class SampleInput:
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples that pass the gate, without content, in reading order."""
         rows = self._correct_captions(storage, part, read_samples(storage, self.samples, part))
+        rows = rows.filter(pc.invert(is_left_out(rows)))
         # A row must be recomputed if its path may now resolve to another file.
         rows = _add_to_versions(rows, self._locations_version)
         # Even without a gate, samples that failed in an earlier score table are dropped.
@@ -287,11 +289,9 @@ def _read_slice(storage: Storage, dataset_part: DatasetPart) -> pa.Table:
 
 
 def _inherit_captions(heirs: pa.Table, rows: pa.Table) -> pa.Table:
-    """Give samples without a ``caption`` the first one in a part of the inherited captions."""
+    """Give samples the ``caption`` that a part of the inherited captions has for them."""
     positions = pc.index_in(rows["sample_id"], heirs["sample_id"].combine_chunks())
-    inherited = pc.list_element(heirs["captions"], 0).take(positions)
-    has_caption = pc.not_equal(pc.utf8_trim_whitespace(rows["caption"]), "").fill_null(False)
-    captions = pc.if_else(has_caption, rows["caption"], pc.coalesce(inherited, rows["caption"]))
+    captions = pc.coalesce(heirs["caption"].take(positions), rows["caption"])
     return rows.set_column(rows.column_names.index("caption"), "caption", captions)
 
 
@@ -413,7 +413,7 @@ class KeptInput:
 
         if self.inherited is not None:
             heirs = read_for_slice(
-                storage, dataset_part, self.inherited, dataset_part.index, "sample_id", "captions"
+                storage, dataset_part, self.inherited, dataset_part.index, "sample_id", "caption"
             )
             rows = _inherit_captions(heirs, rows)
         if self.captions is not None:

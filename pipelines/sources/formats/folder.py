@@ -18,7 +18,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.annotations import (
     NOTES,
     AnnotationTable,
-    merge_rows,
     normalize_name,
     open_table,
     read_notes,
@@ -29,6 +28,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     SIDECARS,
     Note,
     combine,
+    list_texts,
     read_sidecar,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
@@ -231,10 +231,16 @@ def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
     # If the table is damaged, a file's row may be among the unreadable ones.
     problems = notes["problem"].filter(notes["key"].is_null())[:1].to_pylist()
     missing = Note(problem=next(iter(problems), None))
-    return {
-        uri: merge_rows(source, settings, rows[key]) if key in rows else missing
-        for uri, key in keys.items()
-    }
+    return {uri: _join_rows(source, rows[key] or [missing]) for uri, key in keys.items()}
+
+
+def _join_rows(source: Source, notes: list[Note]) -> Note:
+    """Return the first of a file's rows that has a caption, with the captions of all others."""
+    captioned = [note for note in notes if note.caption] or notes[:1]
+    if len(captioned) == 1:
+        return captioned[0]
+    texts = list_texts(source, source.caption_column, "given", captioned)
+    return captioned[0]._replace(texts=texts)
 
 
 @lru_cache(maxsize=1)

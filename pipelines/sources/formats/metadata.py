@@ -4,9 +4,10 @@ import itertools
 import json
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from nextscale.infra.schema import SOURCE_TEXTS
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.formats.caption_lines import join_tags, split_lines
 from nextscale.pipelines.sources.formats.placeholders import replace_placeholders
@@ -15,7 +16,7 @@ from nextscale.pipelines.sources.source import Row, Source, failure
 
 # The usual names of the caption column on the Hugging Face Hub, in order of preference.
 CAPTION_COLUMNS = ("caption", "text", "txt", "prompt")
-SEVERAL = "captions"  # The metadata field that collects captions from several lines or rows.
+SEVERAL = "captions"  # The metadata field that collects captions from several lines.
 WEIGHTS = "caption_weights"  # The metadata field with a weight for each caption of a list.
 # Sidecar extensions in order of preference. kohya-ss/sd-scripts reads `.caption` by default.
 SIDECARS = ("json", "txt", "caption", "text")
@@ -31,7 +32,10 @@ _MAX_WEIGHT = 1e30
 _YOLO_BOX = re.compile(r"\d+( [\d.]+){4,}")  # A class with coordinates is not a caption.
 # Whole strings are matched, so that the brackets inside them are skipped.
 _STRING_OR_BRACKET = re.compile(r'"(?:\\.|[^"\\])*+(?:"|\Z)|[][{}]', re.DOTALL)
+_ENCODER = json.JSONEncoder(sort_keys=True, default=str, allow_nan=False)
 _DEPTH_CHANGE = {"[": 1, "{": 1, "]": -1, "}": -1}
+
+Text = dict[str, Any]  # A caption with the fields of `schema.SOURCE_TEXT`.
 
 
 class Note(NamedTuple):
@@ -42,6 +46,12 @@ class Note(NamedTuple):
     problem: str | None = None  # The reason why the file could not be used.
     # Several captions, as strings or as {text, weight}. If present, they replace `caption`.
     several: tuple[Any, ...] = ()
+    texts: Sequence[Text] = ()  # The captions of all rows, if a table has several for the sample.
+
+    @property
+    def may_have_list(self) -> bool:
+        """A cheap test that spares most samples the search for a list of captions."""
+        return "[" in (self.metadata or "")
 
 
 def caption_column(source: Source, names: Collection[str]) -> str | None:
@@ -87,45 +97,75 @@ def clean_caption(text: str) -> str:
         import ftfy  # Queries import this module without the extra `curate`.
 
         text = ftfy.fix_encoding(text)
-    return replace_placeholders(text)
+    return replace_placeholders(text) if "<" in text else text
 
 
 def clean_sample(source: Source, row: Row) -> Row:
-    """Return a row of `samples` with a clean caption or instruction. A garbled text fails it."""
+    """Return a row of `samples` with a clean caption, and with a list if it has several."""
     given = row.get("caption")
     if not given or row.get("error"):
         return row
-    caption = clean_caption(given)
-    if source.reference:  # Its texts are never trained on, but its media must be compared.
-        return row | {"caption": caption or None}
-    if _LOST_CHARACTER in caption:
-        message = f"{row['key']}: the text has lost characters (U+FFFD): correct {given!r:.100}"
-        return row | {"caption": None, "error": failure("index", "bad_text", message)}
-    if not caption and source.modality.example == "edit":
+    row = row | {"caption": clean_caption(given) or None}
+    note = Note(given, row.get("metadata"))
+    if note.may_have_list and not row.get(SOURCE_TEXTS):
+        texts = list_texts(source, source.caption_column, "given", [note])
+        row[SOURCE_TEXTS] = texts if len(texts) > 1 else None
+
+    if not row["caption"] and source.modality.example == "edit" and not source.reference:
         message = f"{row['key']}: the instruction is only {given!r:.100}"
-        return row | {"caption": None, "error": failure("index", "no_instruction", message)}
-    return row | {"caption": caption or None}
+        row["error"] = failure("index", "no_instruction", message)
+    fail_if_garbled(source, row)
+    return row
 
 
-def given_choices(
-    column: str, rows: Iterable[tuple[str | None, str | None]]
-) -> list[dict[str, Any]]:
-    """Collect the distinct captions that a source gives for one image, as {text, weight}.
+def fail_if_garbled(source: Source, row: Row) -> None:
+    """Fail a row of `samples`, in place, if its caption has lost characters."""
+    caption = row["caption"] or ""
+    # The texts of a reference are never trained on, but its media must be compared.
+    if _LOST_CHARACTER in caption and not source.reference:
+        message = f"{row['key']}: the text has lost characters (U+FFFD): correct {caption!r:.100}"
+        row[SOURCE_TEXTS] = without_use(texts_of(row))
+        row |= {"caption": None, "error": failure("index", "bad_text", message)}
+
+
+def make_text(text: str, origin: str, weight: float = 1, metadata: str | None = None) -> Text:
+    return {"text": text, "origin": origin, "weight": weight, "metadata": metadata}
+
+
+def texts_of(sample: Row) -> list[Text]:
+    """Return all given and joined captions of a row of `samples`."""
+    caption = (sample.get("caption") or "").strip()
+    return sample.get(SOURCE_TEXTS) or ([make_text(caption, "given")] if caption else [])
+
+
+def without_use(texts: Iterable[Text]) -> list[Text]:
+    """Return captions with the weight 0, so that only queries and takedowns see them."""
+    return [text | {"weight": 0} for text in texts]
+
+
+def list_texts(source: Source, column: str, origin: str, notes: Sequence[Note]) -> list[Text]:
+    """Return the distinct captions in the rows that describe one sample.
 
     A caption's weight comes from its field ``weight`` or from the row's list `WEIGHTS`, and is 1 by
-    default. Captions with weight 0 are dropped, and the weights of equal captions are added.
+    default. The weights of equal captions are added. A garbled caption has the weight 0, and so do
+    the further captions of anything but an image.
 
     Args:
+        source: The sample's source.
         column: The name of the caption column, if it is not a usual one.
-        rows: The (caption, metadata as JSON) of each row that has this image. If the metadata has
-            a caption list that starts with the row's caption, the whole list is used.
+        origin: Where the rows come from: "given" or "joined".
+        notes: The rows. If the metadata of one has a caption list that starts with its caption, the
+            whole list is used. The fields of the first row are the sample's own.
     """
-    weights: dict[str, float] = {}
-    for caption, metadata in rows:
-        values = json.loads(metadata or "{}")
-        items = _find_caption_list(column, caption, values)
+    texts: dict[str, Text] = {}
+    first_fields = json.loads(notes[0].metadata or "{}")
+    for number, note in enumerate(notes):
+        values = json.loads(note.metadata or "{}") if number else first_fields
+        # The nulls hide the first row's values, which do not describe this caption.
+        metadata = to_json(dict.fromkeys(first_fields) | values) if number else None
+        items = _find_caption_list(column, note.caption, values)
         if items is None:
-            items = [{"text": caption, "weight": values.get("weight")}]
+            items = [{"text": note.caption, "weight": values.get("weight")}]
         listed_weights = values.get(WEIGHTS)
         if not isinstance(listed_weights, list) or len(listed_weights) != len(items):
             listed_weights = [None] * len(items)
@@ -134,9 +174,12 @@ def given_choices(
             weight = item.get("weight") if isinstance(item, dict) else listed_weight
             weight = weight if isinstance(weight, int | float) and 0 <= weight < _MAX_WEIGHT else 1
             text = clean_caption(_caption_text(item)).replace("\0", "").strip()
-            if weight and text and _LOST_CHARACTER not in text:
-                weights[text] = weights.get(text, 0) + weight
-    return [{"text": text, "weight": weight} for text, weight in weights.items()]
+            if text:
+                entry = texts.setdefault(text, make_text(text, origin, 0, metadata))
+                entry["weight"] += 0.0 if _LOST_CHARACTER in text else float(weight)
+
+    listed = list(texts.values())
+    return listed if source.modality.is_image else listed[:1] + without_use(listed[1:])
 
 
 def _find_caption_list(
@@ -210,9 +253,9 @@ def to_json(values: Mapping[str, Any]) -> str | None:
 def _dump(values: Any) -> str:
     """Serialise values as JSON with sorted keys, and with null for NaN and infinity."""
     try:
-        return json.dumps(values, sort_keys=True, default=str, allow_nan=False)
+        return _ENCODER.encode(values)
     except ValueError:  # One NaN would make DuckDB reject the whole query.
-        return json.dumps(_replace_non_finite(values), sort_keys=True, default=str)
+        return _ENCODER.encode(_replace_non_finite(values))
 
 
 def _replace_non_finite(value: Any) -> Any:
@@ -287,7 +330,7 @@ def _parse_json_sidecar(source: Source, text: str) -> Note:
 
 
 def combine(notes: Iterable[Note]) -> dict[str, Any]:
-    """Merge a sample's parsed sidecar files (``notes``) into its ``caption`` and ``metadata``.
+    """Merge a sample's parsed sidecar files (``notes``) into its captions and ``metadata``.
 
     If several sidecars have a caption or the same field, the first sidecar wins. A damaged sidecar
     gives the sample an ``error`` only if no other sidecar has a caption. Otherwise, the problem is
@@ -309,10 +352,11 @@ def combine(notes: Iterable[Note]) -> dict[str, Any]:
     if captioned.several:
         json_objects.append(to_json({SEVERAL: captioned.several}) or "")
     json_objects += [note.metadata for note in notes if note.metadata]
+    values = {"caption": caption, SOURCE_TEXTS: captioned.texts or None}
     if len(json_objects) < 2:
-        return {"caption": caption, "metadata": json_objects[0] if json_objects else None}
+        return values | {"metadata": json_objects[0] if json_objects else None}
 
     merged: dict[str, Any] = {}
     for json_object in reversed(json_objects):
         merged |= json.loads(json_object)
-    return {"caption": caption, "metadata": to_json(merged)}
+    return values | {"metadata": to_json(merged)}

@@ -3,12 +3,16 @@
 The readers of all formats are in `pipelines.sources`.
 """
 
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.archives import split_archives
-from nextscale.pipelines.sources.index import index_phase, list_sources
-from nextscale.pipelines.sources.joined_tables import index_and_join
+from nextscale.pipelines.sources.index import index_phase, latest_index, list_sources
+from nextscale.pipelines.sources.join import list_joins
+from nextscale.pipelines.sources.joined_tables import JoinedTable
+from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.downloads import download_phase
 
@@ -34,3 +38,29 @@ def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
             record = run.update(download_phase(recipe, source, record))
         samples.append(record)
     return tuple(samples)
+
+
+def index_and_join(
+    storage: Storage,
+    source: Source,
+    entries: list[SourceEntry],
+    run: TableAction,
+    table: str,
+    archives: TableRecord | None = None,
+) -> TableRecord:
+    """Index a source, join its annotations, and return the record of the result.
+
+    Args:
+        storage: The workspace.
+        source: The source.
+        entries: The source's files, from `list_source`.
+        run: The action to apply to each table, normally `materialize`.
+        table: The table that gets the result (see `index_phase`).
+        archives: The index of the archived images to which the samples may refer.
+    """
+    previous = latest_index(storage, source, table)
+    if not source.annotations:
+        return run(storage, index_phase(storage, source, entries, table, archives, previous))
+    unjoined = Tables.UNJOINED.of(source.name)
+    index = run(storage, index_phase(storage, source, entries, unjoined, archives, previous))
+    return run(storage, JoinedTable(table, source, list_joins(source, entries), index))

@@ -4,7 +4,7 @@ The caption phase reads the choices that the source provides. It checks them, an
 ``variants`` together with a model's captions. The document phase reads the usable variants.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,18 +13,38 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import CAPTION_VARIANT, CHOICES, TEXT_CHOICES
-from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.infra.schema import (
+    CAPTION_VARIANT,
+    CHOICES,
+    CORRECTED,
+    SOURCE_TEXT_SCORES,
+    SOURCE_TEXTS,
+    TEXT_CHOICES,
+)
+from nextscale.infra.sql.queries import connect_in_memory, quote
+from nextscale.infra.sql.texts import metadata_of_text
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.decisions.rules import Rule, check_expression
-from nextscale.pipelines.decisions.values import value_sql
+from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns, passes_gate, read_for_slice
 
 Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # Maps sample ids to lists of {text, weight}.
+
+_JUDGE_CAPTIONS = f"""
+    WITH listed AS (
+        SELECT *, unnest({SOURCE_TEXTS}) AS _text, generate_subscripts({SOURCE_TEXTS}, 1) AS _number
+        FROM scored
+    ), texts AS (
+        SELECT _number, _text.weight AS _weight, {{values}} FROM listed WHERE _text.weight > 0
+    )
+    SELECT sample_id, list(struct_pack(text := caption, weight := _weight) ORDER BY _number)
+    FROM texts WHERE _number = 1 OR ({{conditions}})
+    GROUP BY sample_id HAVING max(_number) > 1
+"""
 
 
 @dataclass(frozen=True)
@@ -49,70 +69,66 @@ class _ChoicesInput(KeptInput):
 
 @dataclass(frozen=True)
 class GivenChoicesInput(_ChoicesInput):
-    """Kept samples with all captions that their source provides, or that they inherit.
+    """Kept samples with those captions of their source that pass the rules.
 
-    A sample that does not meet ``condition`` has an empty list, so that a model captions it.
+    The decisions have judged each sample with its first caption. A further caption takes its place
+    here, with the fields of its own row and with its own scores. A sample that does not meet
+    ``condition`` has an empty list, so that a model captions it.
     """
 
     condition: str | None = None  # The validated SQL of `Captions.keep_given_if`.
-    condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in it.
+    text_conditions: tuple[str, ...] = ()  # The validated SQL that each further caption must meet.
+    condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in both.
+    caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
 
     def part(self, number: int) -> InputPart:
-        """Return a part's stable name and input versions, which include the condition."""
+        """Return a part's stable name and input versions, which include the conditions."""
         origin, versions = super().part(number)
-        if self.condition:
-            versions += (self.condition, *self.condition_scores.versions(self.parts[number]))
-        return InputPart(origin, versions)
+        versions += (*filter(None, [self.condition]), *self.text_conditions)
+        return InputPart(origin, (*versions, *self.condition_scores.versions(self.parts[number])))
 
     def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
-        choices = self._collect_captions(storage, dataset_part, rows)
-        useless: Choices = {id_: [] for id_ in self._find_useless(storage, dataset_part, rows)}
-        return {**choices, **useless}
+        choices = dict(self._judge_captions(storage, dataset_part, rows))
+        if self.condition:
+            is_useful = passes_gate(self.condition, self._add_scores(storage, dataset_part, rows))
+            useless_ids = rows["sample_id"].filter(pc.invert(is_useful)).to_pylist()
+            choices |= dict.fromkeys(useless_ids, ())
+        return choices
 
-    def _find_useless(
-        self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table
-    ) -> list[str]:
-        """Return the ids of the samples that do not meet the condition."""
-        if not self.condition:
-            return []
-        ids = rows["sample_id"]
-        scored = rows.select(SAMPLE_COLUMNS)
+    def _add_scores(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> pa.Table:
+        """Return the columns of ``rows`` that conditions may read."""
+        scored = rows.select([*SAMPLE_COLUMNS, SOURCE_TEXTS])
         for name in self.condition_scores.names:
-            values = self.condition_scores.read(storage, dataset_part, name, ids)
+            values = self.condition_scores.read(storage, dataset_part, name, rows["sample_id"])
             scored = scored.append_column(name, values)
-        is_useful = passes_gate(self.condition, scored)
-        return list(ids.filter(pc.invert(is_useful)).to_pylist())
+        return scored
 
-    def _collect_captions(
+    def _judge_captions(
         self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table
     ) -> Choices:
-        """Collect each image's captions from lists in its metadata and from its copies.
+        """Return the captions that pass, for the samples that have more than their first one."""
+        has_several = pc.greater(pc.list_value_length(rows[SOURCE_TEXTS]), 1)
+        rows = rows.filter(pc.and_(has_several, rows[CORRECTED].is_null()))
+        if not len(rows):
+            return {}
+        scored = self._add_scores(storage, dataset_part, rows)
 
-        Samples that have nothing but their own caption are left out.
-        """
-        inherited = {}
-        if self.inherited is not None:
-            heirs = storage.read_table(self.inherited.path(dataset_part.index)).to_pylist()
-            inherited = {heir["sample_id"]: heir["captions"] for heir in heirs}
-        # These cheap filters avoid parsing the metadata of every row.
-        may_have_list = pc.match_substring(rows["metadata"], "[")
-        is_heir = pc.is_in(rows["sample_id"], pa.array(inherited, pa.string()))
-        rows = rows.select(["sample_id", "caption", "metadata"])
-        rows = rows.filter(pc.or_kleene(may_have_list, is_heir))
+        # The values of the first caption are replaced. Unknown ones are null, and fail their rule.
+        values = dict.fromkeys(set().union(*map(columns_of, self.text_conditions)), "NULL")
+        for name in scored.column_names:
+            values[name.lower()] = "NULL" if name in self.caption_scores else quote(name)
+        if SOURCE_TEXT_SCORES in scored.column_names:
+            for score in scored.schema.field(SOURCE_TEXT_SCORES).type.value_type:
+                values[score.name] = f"{SOURCE_TEXT_SCORES}[_number].{score.name}"
+        values |= {"caption": "_text.text", "metadata": metadata_of_text("_text")}
 
-        choices = {}
-        for row in rows.to_pylist():
-            id_ = row["sample_id"]
-            caption_rows = [(row["caption"], row["metadata"])]
-            caption_rows += [
-                (text, None) for text in inherited.get(id_, ()) if text != row["caption"]
-            ]
-            given = given_choices(dataset_part.source.caption_column, caption_rows)
-            texts = [choice["text"] for choice in given]
-            own_caption = (row["caption"] or "").strip()
-            if texts and texts != [own_caption]:
-                choices[id_] = given
-        return choices
+        query = _JUDGE_CAPTIONS.format(
+            values=", ".join(f"{value} AS {quote(name)}" for name, value in values.items()),
+            conditions=" AND ".join(map(value_sql, self.text_conditions)) or "true",
+        )
+        with connect_in_memory() as con:
+            con.register("scored", scored)
+            return dict(con.sql(query).fetchall())
 
 
 @dataclass(frozen=True)
@@ -148,6 +164,26 @@ class UsableChoicesInput(_ChoicesInput):
         with connect_in_memory() as con:
             con.register("captions", captions.filter(is_needed))
             return dict(con.sql(query).fetchall())
+
+
+def conditions_on_texts(
+    rules: Sequence[Rule], decisions: TableRecord, columns: Collection[str]
+) -> tuple[str, ...]:
+    """Return the SQL conditions of the rules that read any of these columns.
+
+    For a rule with ``top``, a text must reach the cut-off that the ``decisions`` have applied.
+    """
+    # In a dry run, the decisions may be missing or have other rules.
+    cuts = decisions.metadata.get("cuts", {}).get("quantiles", {})
+    conditions = []
+    for rule in rules:
+        if columns_of(rule.expression).isdisjoint(columns):
+            continue
+        if rule.keep is not None:
+            conditions.append(rule.keep)
+        for score, _ in cuts.get(rule.name, ()):
+            conditions.append(f"({rule.by}\n) >= '{score!r}'::DOUBLE")
+    return tuple(conditions)
 
 
 def variant_conditions(rules: Sequence[Rule]) -> tuple[str, ...]:

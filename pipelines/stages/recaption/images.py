@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CAPTIONS
+from nextscale.infra.schema import CAPTIONS, SOURCE_TEXT_SCORES
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
@@ -24,7 +24,7 @@ from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput
-from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput
+from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
 from nextscale.pipelines.stages.recaption.inherited_captions import inherit_captions
 
@@ -67,6 +67,10 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     needs_images = has_model or bool(scorers)
     scores = score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
+    caption_scores = _find_caption_scores(recipe)
+    text_columns = {"caption", "metadata", *map(str.lower, caption_scores)}
+    text_conditions = conditions_on_texts(recipe.decide.rules, curated.decisions, text_columns)
+    text_conditions += (condition,) if condition else ()
     kept = GivenChoicesInput(
         parts,
         curated.decisions,
@@ -75,7 +79,9 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         overrides=curated.overrides,
         inherited=curated.inherited,
         condition=condition,
-        condition_scores=score_columns(recipe, curated, _scores_in(recipe, condition)),
+        text_conditions=text_conditions,
+        condition_scores=score_columns(recipe, curated, _scores_in(recipe, text_conditions)),
+        caption_scores=caption_scores,
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)
     inherited = () if curated.inherited is None else (curated.inherited,)
@@ -94,11 +100,24 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     return _use_stored_embeddings(recipe, curated, phase, kept)
 
 
-def _scores_in(recipe: ImageRecipe, condition: str | None) -> list[str]:
-    """Return the score columns that an SQL condition reads."""
-    used_names = columns_of(condition or "true")
-    names = rule_columns(*score_schemas(recipe)).names
-    return [name for name in names if name.lower() in used_names and name not in SAMPLE_COLUMNS]
+def _find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:
+    """Return the score columns that are computed from a sample's caption, even indirectly."""
+    names = {"caption"}
+    for operator in recipe.listed_operators:
+        if not names.isdisjoint(operator.reads):
+            names.update(operator.writes.names)
+    return frozenset(names - {"caption"})
+
+
+def _scores_in(recipe: ImageRecipe, conditions: Sequence[str]) -> list[str]:
+    """Return the score columns that SQL conditions read, with those of the further captions."""
+    used_names = set().union(*map(columns_of, conditions)) - set(SAMPLE_COLUMNS)
+    schemas = score_schemas(recipe)
+    names = [name for name in rule_columns(*schemas).names if name.lower() in used_names]
+    for schema in schemas:
+        if SOURCE_TEXT_SCORES in schema.names and not used_names.isdisjoint(schema.names):
+            names.append(SOURCE_TEXT_SCORES)
+    return names
 
 
 def _use_stored_embeddings(

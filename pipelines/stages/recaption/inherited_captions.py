@@ -1,12 +1,9 @@
-"""Let a kept image inherit the captions of its copies, if the rules have accepted these captions.
+"""Let a kept image without a caption inherit one from a copy, if the rules have accepted it.
 
     duplicates, decisions  ─►  inherited_captions/<dataset>  ─►  captions, documents
 
 A *donor* is a copy that was rejected only for being a copy. Its caption has therefore passed the
 same scores and rules as that of a kept image, and a missing score has failed its rule.
-
-A table may list one file in several rows, and the kept row then gets all their captions. Other
-donors only replace a missing caption, so that a growing dataset rarely changes packed documents.
 """
 
 from dataclasses import dataclass
@@ -24,19 +21,18 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.stages.context import Curated
 
-MAX_CAPTIONS = 32  # An image inherits at most this many captions.
 _COPY_KINDS = ("exact", "perceptual", "cropped")  # Semantic duplicates are different images.
 
 # `copies` has the members of all groups. The lowest `closeness` is that of identical files.
+# The final order lets DuckDB skip the rows of other parts when it reads one part.
 _FIND_DONORS = """
-    CREATE TEMP TABLE donors AS
+    CREATE TEMP TABLE inherited AS
     WITH members AS (
-        SELECT sample_id, file_index AS part, occurrence, trim(coalesce(caption, '')) AS caption,
-            source || '/' || rtrim(table_row, '0123456789') AS table_file
+        SELECT sample_id, file_index AS part, occurrence, trim(coalesce(caption, '')) AS caption
         FROM {samples} SEMI JOIN copies USING (sample_id)
     ), kept AS (
         SELECT sample_id FROM {decisions} WHERE status = 'kept'
@@ -45,30 +41,17 @@ _FIND_DONORS = """
         WHERE status = 'rejected' AND len(failed_rules) > 0
             AND list_has_all($copy_rules::VARCHAR[], failed_rules)
     )
-    SELECT heir.part, heir.sample_id, donor.caption, donor.sample_id AS donor_id,
-        coalesce(closeness = 0 AND donor.table_file = heir.table_file, false) AS is_same_table,
-        (closeness, coalesce(donor.occurrence, 0), donor.sample_id) AS rank
+    SELECT heir.part, heir.sample_id, donor.caption, donor.sample_id AS inherited_from
     FROM copies SEMI JOIN rejected_as_copies USING (sample_id)
     JOIN members AS donor USING (sample_id)
     JOIN members AS heir ON heir.sample_id = copies."group"
     SEMI JOIN kept ON kept.sample_id = heir.sample_id
-    WHERE donor.caption NOT IN ('', heir.caption) AND (is_same_table OR heir.caption = '')
-"""
-# The order lets DuckDB skip the rows of other parts when it reads one part.
-_CHOOSE_DONORS = f"""
-    CREATE TEMP TABLE inherited AS
-    WITH distinct_captions AS (
-        SELECT part, sample_id, caption, arg_min(donor_id, (NOT is_same_table, rank)) AS donor_id,
-            bool_or(is_same_table) AS has_same_table, min((NOT is_same_table, rank)) AS position
-        FROM donors GROUP BY part, sample_id, caption
-    ), chosen AS (
-        FROM distinct_captions
-        QUALIFY row_number() OVER (PARTITION BY sample_id ORDER BY position)
-            <= if(has_same_table, {MAX_CAPTIONS}, 1)
-    )
-    SELECT part, sample_id, list(caption ORDER BY position) AS captions,
-        list(donor_id ORDER BY position) AS inherited_from
-    FROM chosen GROUP BY part, sample_id ORDER BY part
+    WHERE donor.caption <> '' AND heir.caption = ''
+    QUALIFY row_number() OVER (
+        PARTITION BY heir.sample_id
+        ORDER BY closeness, coalesce(donor.occurrence, 0), donor.sample_id
+    ) = 1
+    ORDER BY heir.part
 """
 
 
@@ -85,7 +68,6 @@ class InheritedCaptions(DriverTable):
         writer = WholeTable(storage, self.table, self.fingerprint, INHERITED_CAPTIONS, "sample_id")
         with databases.borrow(storage, *databases.machine_limits()) as con:
             self._find_donors(con, storage)
-            con.execute(_CHOOSE_DONORS)
             parts = tuple(
                 writer.write(part.origin, partial(_read_part, con, part.index))
                 for part in self.parts
@@ -93,7 +75,7 @@ class InheritedCaptions(DriverTable):
         return TableRecord(self.table, self.fingerprint, "", "sample_id", parts)
 
     def _find_donors(self, con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
-        """Create the temporary table ``donors``, with a row for each image and possible donor."""
+        """Create the temporary table ``inherited``, with the best donor of each image."""
         copies = []
         for record in self.duplicates:
             closeness = _COPY_KINDS.index(parse_table(record.table).group)
@@ -112,9 +94,12 @@ def _read_part(con: duckdb.DuckDBPyConnection, index: int) -> pa.Table:
     return con.sql(f"FROM inherited WHERE part = {index}").to_arrow_table()
 
 
-def inherit_captions(recipe: Recipe, curated: Curated, run: TableAction) -> TableRecord | None:
+def inherit_captions(recipe: ImageRecipe, curated: Curated, run: TableAction) -> TableRecord | None:
     """Apply ``run`` to the inherited captions, or return None if no rule rejects copies."""
     if recipe.duplicates is None or not curated.parts:
+        return None
+    # With a model, `keep_given_if` is no rule and has judged no donor. The model writes instead.
+    if recipe.captions.keep_given_if and recipe.captions.operator.engine != "given":
         return None
     # A rule that also tests other columns may have rejected a copy for its caption.
     copy_columns = {f"{kind}_duplicate" for kind in recipe.duplicates.kinds}

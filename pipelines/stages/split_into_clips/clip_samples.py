@@ -12,7 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ERROR, SAMPLES
+from nextscale.infra.schema import ERROR, SAMPLES, SOURCE_TEXTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
@@ -26,7 +26,7 @@ from nextscale.pipelines.engine.row_inputs import (
     content_digests,
     row_versions,
 )
-from nextscale.pipelines.sources.formats.metadata import to_json
+from nextscale.pipelines.sources.formats.metadata import texts_of, to_json, without_use
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.keys import set_key
 from nextscale.pipelines.sources.media_files import hash_located_videos, locate
@@ -124,7 +124,8 @@ def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, A
     # Nothing shows which of several shots a caption describes. Prompts and rules can still use it.
     if video["caption"] and not video["is_one_shot"]:
         metadata = json.loads(video["metadata"] or "{}") | {"video_caption": video["caption"]}
-        video = video | {"caption": None, "metadata": to_json(metadata)}
+        texts = without_use(texts_of(video))
+        video = video | {"caption": None, "metadata": to_json(metadata), SOURCE_TEXTS: texts}
 
     # The row may be a time span of a longer video, and then its key ends with this span. Remove
     # that suffix, because each clip appends its own span to the file's key.

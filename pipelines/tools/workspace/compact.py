@@ -15,9 +15,6 @@ from nextscale.pipelines.sources.index import compact
 from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.summary.result import RunResult
 
-# These kinds of tables index a source. Its samples may derive from any of the other three.
-INDEXED = (Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS, Tables.ARCHIVES)
-
 
 def compact_dataset(
     recipe: Recipe, ray_address: str | None = None, num_cpus: int | None = None, name: str = ""
@@ -56,6 +53,6 @@ def compact_dataset(
     # Only the tables that index a source are merged here. `run` then updates the later tables.
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
-            for kind in INDEXED:
+            for kind in (recipe.index_kind, Tables.ARCHIVES):
                 compact(recipe.storage, source, kind.of(source.name))
     return run(recipe, last_step, ray_address=ray_address, num_cpus=num_cpus, name=name)

@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
+import deltalake
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -33,7 +34,7 @@ from nextscale.pipelines.stages.score.overrides import save_overrides
 from nextscale.pipelines.tools.commands import cli
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media, scanner
-from tests.pipelines.histories.inputs import Inputs, Item, Row, input_of
+from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
 
 DATASET = "main"
@@ -43,8 +44,17 @@ MIXTURE = "mixture"
 PACKS = f"{DATASET}-{media.LEVEL}"
 STAGES = ("pretraining", "fine_tuning")
 NOTHING_TO_WRITE = ("no documents", "selects none", "no copy of any")
+NOT_UNIQUE = "is not unique"
+REFERENCE = "reference"
 
-_REFUSALS = (*NOTHING_TO_WRITE, "pack.outdated", "--yes", "--with-copies", "no sample matches")
+_REFUSALS = (
+    *NOTHING_TO_WRITE,
+    NOT_UNIQUE,
+    "pack.outdated",
+    "--yes",
+    "--with-copies",
+    "no sample matches",
+)
 _TOPIC = "metadata->>'subject'"
 _BALANCES = {
     None: None,
@@ -92,6 +102,7 @@ class Driver:
         self.storage = Storage(str(root / "workspace"))
         self.near_kind = "near_text" if self.layout.media == "text" else "perceptual"
         self.written: dict[str, bytes] = {}
+        self.written_versions: list[pa.Table] = []  # These belong to the Delta table.
         self.clock_s = 1_700_000_000
         self.image_numbers: dict[str, dict[int, int]] = {}  # The keys are folder and content.
         self.output = ""  # This is what the last command has printed.
@@ -119,16 +130,40 @@ class Driver:
         files = {}
         for file, rows in self.inputs.files.items():
             files |= self._encode_file(file, rows)
+        files = {f"source/{name}": data for name, data in files.items()} | self._encode_others()
         for name in self.written.keys() - files.keys():
-            (self.root / "source" / name).unlink()
+            (self.root / name).unlink()
         self.clock_s += 1
         for name, data in files.items() - self.written.items():
-            path = self.root / "source" / name
+            path = self.root / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(data)
             os.utime(path, (self.clock_s, self.clock_s))
         self.written = files
         self._write_recipe(DATASET, self._create_recipe())
+
+    def _encode_others(self) -> dict[str, bytes]:
+        """Return the files of the joins and of the reference, and update the Delta table."""
+        inputs = self.inputs
+        rows = [
+            {"name": name, "new": [caption, f"{JUNK} {name}."]}
+            for name, caption in inputs.published.items()
+        ]
+        table = pa.Table.from_pylist(rows)
+        if rows and inputs.settings.publishes_in_delta and [table] != self.written_versions[-1:]:
+            deltalake.write_deltalake(self.root / "published", table, mode="overwrite")
+            self.written_versions.append(table)
+
+        names = {row.name for rows in inputs.files.values() for row in rows if row.name}
+        subset = [{"name": name} for name in sorted(names - inputs.left_out)]
+        files = {"published.jsonl": _encode_lines(rows), "subset.jsonl": _encode_lines(subset)}
+        for content in inputs.references:
+            if self.layout.media == "text":
+                text = {"text": media.create_text(content)}
+                files[f"{REFERENCE}/{content}.jsonl"] = _encode_lines([text])
+            else:
+                files[f"{REFERENCE}/{content}.png"] = media.create_image(content)
+        return files
 
     def _encode_file(self, file: str, rows: list[Row]) -> dict[str, bytes]:
         records = [self._create_record(row) for row in rows]
@@ -147,9 +182,9 @@ class Driver:
                 name = f"{numbers.setdefault(row.content, len(numbers))}.png"
                 files[f"{file}/{name}"] = record["image"]
                 record["image"] = name
-            return files | {f"{file}/rows.jsonl": "\n".join(map(json.dumps, records)).encode()}
+            return files | {f"{file}/rows.jsonl": _encode_lines(records)}
         if self.layout.kind == "jsonl":
-            return {f"{file}.jsonl": "\n".join(map(json.dumps, records)).encode()}
+            return {f"{file}.jsonl": _encode_lines(records)}
         buffer = io.BytesIO()
         pq.write_table(pa.Table.from_pylist(records), buffer, row_group_size=3)
         return {f"{file}.parquet": buffer.getvalue()}
@@ -171,6 +206,18 @@ class Driver:
         if self.layout.media == "pair":
             source["columns"] = {"images": ["before", "image"], "instruction": "caption"}
 
+        source["annotations"] = []
+        by_name = {"by": "id", "column": "name", "id_column": "name"}
+        if settings.has_subset:
+            source["annotations"].append({"path": "../subset.jsonl", "subset": True} | by_name)
+        if settings.joins_captions:
+            path = "../published" if settings.publishes_in_delta else "../published.jsonl"
+            source["annotations"].append({"path": path, "caption_column": "new"} | by_name)
+        sources = [source]
+        if self.inputs.references:
+            kind = "jsonl" if self.layout.media == "text" else "folder"
+            sources.append({"name": REFERENCE, "kind": kind, "path": REFERENCE, "reference": True})
+
         scores = {"use": f"{media.__name__}:ContentScores", "offset": settings.quality_offset}
         column = {"column": "bytes" if self.layout.media == "text" else "image"}
         gated = {"name": "gated", "operators": [{"use": f"{media.__name__}:GatedScores"} | column]}
@@ -188,10 +235,11 @@ class Driver:
         if settings.rejects_duplicates:
             is_unique = f"NOT (exact_duplicate OR {self.near_kind}_duplicate)"
             rules.append({"name": "duplicate", "keep": is_unique})
+        rules.append({"name": "junk", "keep": f"coalesce(caption, '') NOT LIKE '{JUNK}%'"})
         return _TOKENS | {
             "media": self.layout.media,
             "dataset": DATASET,
-            "sources": [source],
+            "sources": sources,
             "scores": [{"name": "all", "operators": operators, "all_images": False}, gated],
             "duplicates": {self.near_kind: near, "prefer": ["content"]},
             "decide": {"rules": rules, "balance": _BALANCES[settings.balance]},
@@ -294,7 +342,7 @@ class Driver:
         own = f"WHERE dataset = '{DATASET}'"
         queries = {kind: f"FROM {view} {own}" for kind, view in duplicates.items()}
         queries["results"] = f"FROM results {own}"
-        queries["given"] = "SELECT sample_id, caption FROM samples"
+        queries["given"] = "SELECT sample_id, text FROM texts WHERE origin = 'given'"
         if load_record(self.storage, f"held_out/{DATASET}"):
             queries["held_out"] = f"FROM held_out {own}"
         with databases.borrow(self.storage) as con:
@@ -304,7 +352,7 @@ class Driver:
                 name: con.sql(query).to_arrow_table().to_pylist() for name, query in queries.items()
             }
         roles = {row["sample_id"]: row["role"] for row in views.get("held_out", ())}
-        given = {row["sample_id"]: row["caption"] for row in views["given"]}
+        given = {row["sample_id"]: row["text"] for row in views["given"]}
         labels = load_labels(self.storage, DATASET, "good")
         groups = {row["sample_id"]: {} for row in views["results"]}
         for kind in duplicates:
@@ -314,9 +362,11 @@ class Driver:
 
         samples = []
         for result in views["results"]:
+            if result["source"] == REFERENCE:
+                continue
             id_ = result["sample_id"]
             fields = json.loads(result["metadata"] or "{}")
-            caption = fields.get("note") or given[id_]
+            caption = fields.get("note") or given.get(id_)
             file = re.search(r"file-\d+", result["location"] or "")
             sample = Sample(
                 id=id_,
@@ -369,6 +419,10 @@ class Driver:
             Document(media.read_image(image), captions.splitlines()[0])
             for image, captions in examples
         ]
+
+
+def _encode_lines(records: list[dict]) -> bytes:
+    return "\n".join(map(json.dumps, records)).encode()
 
 
 def _read_tar(path: Path) -> list[tuple[bytes, str]]:

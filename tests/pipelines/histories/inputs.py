@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 NUM_QUALITIES = 5
+JUNK = "Click here for pattern"  # Each published caption has a second one that starts like this.
 FIRST_INPUT = 2048  # The input images of edits have contents from this number on.
 
 
@@ -68,6 +69,9 @@ class Settings:
     balance: str | None = None  # "cap" removes rows, and "target" repeats them.
     holds_out: bool = False
     has_gate: bool = True  # Whether the second score group skips the rows with a low quality.
+    joins_captions: bool = False  # Whether the published captions replace those of the rows.
+    has_subset: bool = False
+    publishes_in_delta: bool = False  # If so, the table of captions keeps its earlier versions.
 
 
 def family_of(content: int) -> int:
@@ -92,6 +96,10 @@ class Inputs:
     settings: Settings = field(default_factory=Settings)
     earlier_settings: list[Settings] = field(default_factory=list)
     items: list[Item] = field(default_factory=list)
+    # Other tables refer to rows by their names.
+    published: dict[str, str] = field(default_factory=dict)  # These are new captions.
+    left_out: set[str] = field(default_factory=set)  # The subset lists all other names.
+    references: list[int] = field(default_factory=list)  # The contents of a second source.
     num_created: int = 0
 
     def key_of(self, file: str, row: Row) -> str | int | None:
@@ -155,6 +163,21 @@ class Inputs:
         del self.files[file][index]
         if not self.files[file]:
             self.delete_file(file)
+
+    def publish_caption(self, name: str) -> None:
+        self.published[name] = self.create_caption()
+
+    def toggle_in_subset(self, name: str) -> None:
+        self.left_out ^= {name}
+
+    def add_reference(self, content: int) -> None:
+        self.references.append(content)
+
+    def joined_caption(self, row: Row) -> str | None:
+        return self.published.get(row.name) if self.settings.joins_captions else None
+
+    def is_left_out(self, row: Row) -> bool:
+        return self.settings.has_subset and row.name in self.left_out
 
     def change_setting(self, name: str, value: object) -> None:
         self.earlier_settings.append(self.settings)

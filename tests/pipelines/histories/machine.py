@@ -18,7 +18,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from tests.pipelines.histories.inputs import LAYOUTS, Inputs
+from tests.pipelines.histories.inputs import LAYOUTS, Inputs, family_of
 from tests.pipelines.histories.replay import EXPORT_FORMATS, History
 
 SETTINGS = {
@@ -29,6 +29,9 @@ SETTINGS = {
     "balance": (None, "cap", "target"),
     "holds_out": (False, True),
     "has_gate": (True, False),
+    "joins_captions": (False, True),
+    "has_subset": (False, True),
+    "publishes_in_delta": (False, True),
 }
 PACK_OPTIONS = (
     *["outdated=stop", "outdated=remove"] * 2,
@@ -119,7 +122,10 @@ class HistoryMachine(RuleBasedStateMachine):
         # The source starts with an exact duplicate and a near-duplicate.
         for content in (self.rows[0].content, self.rows[1].content + 1):
             self.record("add_row", *self.choose_row(), {"content": content})
-        for name in ("balance", "holds_out"):
+        for row in self.rows[::2]:
+            self.record("publish_caption", row.name)
+        self.record("toggle_in_subset", self.choose(self.rows).name)
+        for name in ("balance", "holds_out", "joins_captions", "has_subset"):
             self.record("change_setting", name, self.choose(SETTINGS[name]))
         self.run(self.choose(self.commands))
 
@@ -158,9 +164,10 @@ class HistoryMachine(RuleBasedStateMachine):
     def upload_again(self):
         self.change("add_row", *self.choose_row(), {"content": self.choose(self.removed_contents)})
 
-    @precondition(lambda self: self.inputs.layout.has_key_column)
+    @precondition(lambda self: self.inputs.layout.kind != "folder")
     @rule()
     def add_invalid_key(self):
+        """Add a row without a name, or with that of another row, as if ids started again."""
         name = self.choose([None, self.choose(self.rows).name])
         self.change("add_row", *self.choose_row(), {"name": name})
 
@@ -187,6 +194,33 @@ class HistoryMachine(RuleBasedStateMachine):
         file, index = self.choose_row()
         self.removed_contents.append(self.inputs.files[file][index].content)
         self.change("delete_row", file, index)
+
+    @rule()
+    def publish_caption(self):
+        self.change("publish_caption", self.choose(row.name for row in self.rows if row.name))
+
+    @rule()
+    def change_subset(self):
+        names = [row.name for row in self.rows if row.name]
+        outside = [name for name in names if name in self.inputs.left_out]
+        self.change("toggle_in_subset", self.choose(outside if len(outside) > 2 else names))
+
+    @rule()
+    def change_joins(self):
+        self.change_one_of("joins_captions", "has_subset", "publishes_in_delta")
+
+    @precondition(lambda self: self.inputs.layout.media != "pair")
+    @rule()
+    def add_reference(self):
+        """Add a copy or a near-duplicate of a row to the reference, if it has none yet."""
+        content = self.choose(self.rows).content ^ self.choose([0, 1])
+        if family_of(content) not in map(family_of, self.inputs.references):
+            self.change("add_reference", content)
+
+    @precondition(lambda self: self.is_up_to_date and self.inputs.settings.has_subset)
+    @rule()
+    def forget_left_out(self):
+        self.change("forget_left_out")
 
     @rule()
     def change_rules(self):
@@ -237,6 +271,8 @@ class HistoryMachine(RuleBasedStateMachine):
         self.removed_contents.append(row.content)
         requests = [("forget_score", row.content), ("forget_caption", row.caption)]
         requests += [("forget_caption", caption) for caption in self.corrections[-1:]]
+        if row.name in self.inputs.published:
+            requests.append(("forget_caption", self.inputs.published[row.name]))
         self.change(*self.choose(requests), with_copies)
 
     @precondition(lambda self: self.is_up_to_date and self.inputs.layout.media != "text")

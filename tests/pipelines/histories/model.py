@@ -13,6 +13,7 @@ from tests.pipelines.histories.inputs import Inputs, Item, Row, family_of, input
 
 CAP = 3  # Rows per topic with the balance "cap".
 MAX_REPEATS = 3  # Repeats of a row with the balance "target".
+LEFT_OUT = "not_in_subset"
 SPLITS = ("train", "validation")
 
 
@@ -78,6 +79,10 @@ class Model:
         self.inputs = inputs
         self.settings = inputs.settings  # These belong to the last run, like the samples.
         self.samples: list[Sample] = []  # Failed and forgotten rows are not included.
+        self.left_out: list[Sample] = []  # These rows are outside of the subset.
+        self.unread_ids: set[str] = set()  # A subset has hidden a content of these samples.
+        self.references: list[int] = []  # The last run has read them, and they are not forgotten.
+        self.join_settings: list[tuple] = []  # This has an entry for each change.
         self.forgotten_keys = set()
         self.forgotten_contents = set()  # These are wholes and files (see `Parts`).
         self.items: list[Item] = []  # Forgotten items are not included.
@@ -107,7 +112,30 @@ class Model:
 
     def near_group_of(self, sample: Sample) -> tuple[int, str | None]:
         content, instruction = self.exact_group_of(sample)
-        return family_of(content) if self.settings.finds_near_duplicates else content, instruction
+        return self.near_key_of(content), instruction
+
+    def near_key_of(self, content: int) -> int:
+        return family_of(content) if self.settings.finds_near_duplicates else content
+
+    def references_of(self, sample: Sample, kind: str = "near") -> list[int]:
+        """Return the contents of the references that are exact duplicates or near-duplicates."""
+        key = self.near_key_of if kind == "near" else int
+        return [other for other in self.references if key(other) == key(sample.row.content)]
+
+    def find_repeated_names(self, *, with_forgotten: bool) -> set[str]:
+        """Return the names that several samples have, and to which no table may refer."""
+        keys_by_name = defaultdict(set)
+        for file, row in self.list_rows(with_forgotten=with_forgotten):
+            keys_by_name[row.name].add(self.inputs.key_of(file, row))
+        return {name for name, keys in keys_by_name.items() if name and len(keys) > 1}
+
+    def list_rows(self, *, with_forgotten: bool) -> list[tuple[str, Row]]:
+        rows = [(file, row) for file, rows in self.inputs.files.items() for row in rows]
+        return [pair for pair in rows if with_forgotten or not self.is_row_forgotten(*pair)]
+
+    def is_row_forgotten(self, file: str, row: Row) -> bool:
+        key = self.inputs.key_of(file, row)
+        return key in self.forgotten_keys or self.is_forgotten(row.content)
 
     def duplicates_of(self, sample: Sample) -> list[Sample]:
         """Return the sample with its exact duplicates and its near-duplicates."""
@@ -127,6 +155,7 @@ class Model:
         wholes = {parts.whole for parts in requested}
         present = [self.parts_of(sample.row.content) for sample in self.samples]
         present += map(parts_of_item, self.items)
+        present += map(self.parts_of, self.references)
         others = [parts for parts in present if not parts.has_any(wholes)]
         files = (file for parts in requested for file in parts.files)
         return {file for file in files if any(parts.has_any({file}) for parts in others)}
@@ -134,13 +163,14 @@ class Model:
     def forget(self, contents: set) -> set[str]:
         """Remove all that contains these wholes and files, and return the ids that may be cleared.
 
-        A sample is cleared, but not forgotten, if it had the content or a copy's caption earlier.
+        A sample is cleared, but not forgotten, if it had the content earlier.
         """
         self.forgotten_contents |= contents
         for sample in self.samples:
             if self.is_forgotten(sample.row.content):
                 self.forgotten_keys.add(self.key_of(sample))
         self.samples = [s for s in self.samples if not self.is_forgotten(s.row.content)]
+        self.references = [other for other in self.references if not self.is_forgotten(other)]
 
         items = {item for item in self.items if parts_of_item(item).has_any(contents)}
         self.items = [item for item in self.items if item not in items]
@@ -152,11 +182,10 @@ class Model:
         for owners in self.owners_by_caption.values():
             owners -= ids | items
 
-        history = set().union(*(self.contents_by_id.pop(id_) for id_ in ids))
-        heirs = {id_ for id_, own in self.contents_by_id.items() if not own.isdisjoint(history)}
-        cleared = ids | heirs if self.shares_captions else ids
-        self.samples = [sample for sample in self.samples if sample.id not in cleared]
-        return cleared
+        for id_ in ids:
+            del self.contents_by_id[id_]
+        self.samples = [sample for sample in self.samples if sample.id not in ids]
+        return ids
 
     def add_item(self, item: Item) -> None:
         """Add an item, which is rejected if it has forgotten content."""
@@ -186,24 +215,70 @@ class Model:
     def check_run(self, results: list[Sample], scored_ids: list[str]) -> None:
         """Check the results of a run, given the ids of the rows that its operator received."""
         previous = self.samples
-        has_same_operator = self.settings.quality_offset == self.inputs.settings.quality_offset
+        previous_rows = previous + self.left_out
+        can_reuse = self.settings.quality_offset == self.inputs.settings.quality_offset
+        can_reuse &= not self.returns_to_earlier_joins()
         self.settings = self.inputs.settings
-        self.samples = [s for s in results if s.status != "failed" and s.reason != "forgotten"]
+        self.references = [c for c in self.inputs.references if not self.is_forgotten(c)]
         for result in results:
             if result.row.caption:
                 self.owners_by_caption[result.row.caption].add(result.id)
+            if self.inputs.joined_caption(result.row):
+                self.owners_by_caption[self.inputs.joined_caption(result.row)].add(result.id)
+
+        results = [self.with_unread_content(result) for result in results]
+        present = [s for s in results if s.status != "failed" and s.reason != "forgotten"]
+        self.samples = [sample for sample in present if sample.reason != LEFT_OUT]
+        self.left_out = [sample for sample in present if sample.reason == LEFT_OUT]
         for sample in self.samples:
             self.contents_by_id[sample.id].add(sample.row.content)
-        self.check_rows(results, previous)
+        self.check_rows(results, present, previous_rows)
+        self.check_subset(present, scored_ids)
         self.check_captions()
-        self.check_ids(previous)
-        self.check_scores(previous if has_same_operator else [], scored_ids)
+        self.check_ids(present, previous_rows)
+        self.check_scores(previous if can_reuse else [], scored_ids)
         self.check_duplicates()
         self.check_decisions()
         self.check_split()
         self.check_labels()
 
-    def check_rows(self, results: list[Sample], previous: list[Sample]) -> None:
+    def returns_to_earlier_joins(self) -> bool:
+        """Return whether the run continues the tables that it had with its joins some time ago."""
+        settings = self.inputs.settings
+        format = settings.joins_captions and ("delta" if settings.publishes_in_delta else "jsonl")
+        joins = (settings.has_subset, format)
+        if self.join_settings[-1:] == [joins]:
+            return False
+        self.join_settings.append(joins)
+        return joins in self.join_settings[:-1]
+
+    def with_unread_content(self, result: Sample) -> Sample:
+        """Add the content to a result outside of the subset, for which no score shows it."""
+        if result.reason != LEFT_OUT:
+            return result
+        rows = self.inputs.files[result.file]
+        contents = [row.content for row in rows if row._replace(content=None) == result.row]
+        known = [
+            content for content in contents if content in self.contents_by_id.get(result.id, ())
+        ]
+        row = result.row._replace(content=(known or contents)[0])
+        if not known:
+            self.unread_ids.add(result.id)
+        if self.is_row_forgotten(result.file, row):  # Only reading it would show this.
+            return result._replace(reason="forgotten")
+        return result._replace(row=row)
+
+    def check_subset(self, present: list[Sample], scored_ids: list[str]) -> None:
+        """Exactly the rows without a line in the subset are left out, and none of them is read."""
+        for sample in present:
+            is_listed = sample.row.name and not self.inputs.is_left_out(sample.row)
+            is_left_out = self.settings.has_subset and not is_listed
+            assert_equal(f"subset of {sample.row}", sample.reason == LEFT_OUT, is_left_out)
+            assert not (is_left_out and sample.id in scored_ids), f"read: {sample.row}"
+
+    def check_rows(
+        self, results: list[Sample], present: list[Sample], previous: list[Sample]
+    ) -> None:
         """Each row of the source has exactly one result."""
         assert_equal("different ids", len({sample.id for sample in results}), len(results))
         losses = Counter()
@@ -213,7 +288,7 @@ class Model:
         for file, rows in self.inputs.files.items():
             for row in rows:
                 key = self.inputs.key_of(file, row)
-                if key in self.forgotten_keys or self.is_forgotten(row.content):
+                if self.is_row_forgotten(file, row):
                     losses["rejected", "forgotten"] += 1
                     if layout.has_key_column and self.is_recognised_late(file, row):
                         contested_keys.add(key)
@@ -222,7 +297,7 @@ class Model:
                 else:
                     rows_by_key[key].append((file, row))
 
-        actual = Counter((sample.file, sample.row) for sample in self.samples)
+        actual = Counter((sample.file, sample.row) for sample in present)
         # Of identical rows, it is unknown which one was the sample.
         previous_rows = {sample.row for sample in previous if self.row_counts[sample.row] == 1}
         self.row_counts = Counter(row for rows in self.inputs.files.values() for row in rows)
@@ -238,7 +313,7 @@ class Model:
             else:
                 expected.update(rows)
         assert_equal("samples", actual, expected)
-        lost = [result for result in results if result not in self.samples]
+        lost = [result for result in results if result not in present]
         if contested_keys:  # A row with an invalid key fails before its content is recognised.
             assert_equal("number of lost rows", len(lost), losses.total())
         else:
@@ -264,11 +339,11 @@ class Model:
             assert is_anonymous or (result.file, result.row.name) in late, f"named: {result}"
 
     def check_captions(self) -> None:
-        """A correction replaces the given caption, also for the operators."""
-        if self.inputs.layout.media == "text":
-            return
+        """A correction replaces a joined caption, and that a given one, also for the operators."""
         for sample in self.samples:
-            caption = self.corrections.get(sample.id, sample.row.caption)
+            given = None if self.inputs.layout.media == "text" else sample.row.caption
+            caption = self.inputs.joined_caption(sample.row) or given
+            caption = self.corrections.get(sample.id, caption)
             assert_equal(f"caption of {sample.row}", sample.caption, caption)
             passes_gate = (
                 sample.quality >= self.settings.min_quality or sample.id in self.corrections
@@ -276,13 +351,13 @@ class Model:
             scored = caption if passes_gate or not self.settings.has_gate else None
             assert_equal(f"scored caption of {sample.row}", sample.scored_caption, scored)
 
-    def check_ids(self, previous: list[Sample]) -> None:
+    def check_ids(self, present: list[Sample], previous: list[Sample]) -> None:
         """An id never gets another key, and a sample never gets another id."""
-        for sample in self.samples:
+        for sample in present:
             key = self.key_of(sample)
             assert_equal("key of an id", key, self.key_by_id.setdefault(sample.id, key))
         previous_by_key = group_by(previous, self.key_of)
-        for key, samples in group_by(self.samples, self.key_of).items():
+        for key, samples in group_by(present, self.key_of).items():
             earlier = previous_by_key[key]
             if len(earlier) == len(samples) == 1:
                 assert_equal(f"id of {samples[0].row}", samples[0].id, earlier[0].id)
@@ -308,6 +383,9 @@ class Model:
                 best = max(sample.row.content for sample in members)
                 valid = [{(s.id, len(members))} for s in members if s.row.content == best]
                 actual = {sample.groups[kind] for sample in members}
+                if self.references_of(members[0], kind):  # The reference represents the group.
+                    others = {id_ for id_, _ in actual} - {sample.id for sample in self.samples}
+                    valid = [{(id_, len(members) + 1)} for id_ in others]
                 assert actual in valid, f"{kind} duplicates: {actual} for content {best}"
         # Otherwise, a rule that uses both kinds rejects all members of the group.
         for sample in self.samples:
@@ -397,11 +475,6 @@ class Model:
                 documents[self.document_of(sample)] += 1
         return +documents
 
-    @property
-    def shares_captions(self) -> bool:
-        """Whether a kept image also gets the captions of its rejected duplicates in its file."""
-        return self.inputs.layout.media == "image" and self.inputs.layout.kind != "folder"
-
     def check_documents(
         self, subject: str, split: str, documents: list[Document], allow_outdated: bool = False
     ) -> None:
@@ -409,15 +482,7 @@ class Model:
 
         With ``allow_outdated``, surplus documents and earlier versions of changed ones may stay.
         """
-        owners = {}
-        if self.shares_captions:
-            for kept, other in permutations(self.samples, 2):
-                is_repeat = (kept.file, kept.row.content) == (other.file, other.row.content)
-                is_heir = kept.repeats and other.groups["exact"][0] == kept.id
-                if is_repeat and is_heir and other.reason == "duplicate":
-                    owners[self.document_of(other)] = self.document_of(kept)
-                    self.versions[kept.id].add(self.document_of(other))
-        actual = Counter(owners.get(document, document) for document in documents)
+        actual = Counter(documents)
         expected = self.documents(split)
         self.check_forgotten(subject, documents)
         for sample in self.samples:

@@ -14,6 +14,7 @@ from tests.pipelines.histories.driver import (
     FINISHED,
     FINISHED_CONTENTS,
     MIXTURE,
+    NOT_UNIQUE,
     NOTHING_TO_WRITE,
     PACKS,
     STAGES,
@@ -85,6 +86,32 @@ class Replay:
                 outputs[format, split] = self.driver.read_export(format, split)
         return outputs
 
+    def _write_inputs(self) -> None:
+        """Write the files. A run must refuse a name of several samples, which is then unlisted."""
+        inputs = self.model.inputs
+        settings = inputs.settings
+        repeated = self.model.find_repeated_names(with_forgotten=True)
+        # A table must have a row for some sample.
+        names = [row.name for _, row in self.model.list_rows(with_forgotten=False)]
+        names = [name for name in names if name and name not in repeated]
+        if names and inputs.published.keys().isdisjoint(names):
+            number = 1000 + int(names[0].removeprefix("row-"))
+            inputs.published[names[0]] = f"A pattern with number {number}."
+        if names and inputs.left_out.issuperset(names):
+            inputs.left_out.remove(names[0])
+
+        for name in self.model.find_repeated_names(with_forgotten=False):
+            is_in_subset = settings.has_subset and name not in inputs.left_out
+            if is_in_subset or (settings.joins_captions and name in inputs.published):
+                self.driver.write_inputs()
+                error = self.driver.try_command("curate", "--allow-empty")
+                assert NOT_UNIQUE in error, f"several samples got the row for {name}"
+                break
+        inputs.left_out |= repeated
+        for name in repeated:
+            inputs.published.pop(name, None)
+        self.driver.write_inputs()
+
     def _check_workspace(self, written: str = "") -> None:
         """Check the views, and that all packs and exports except ``written`` are unchanged."""
         self.model.check_run(self.driver.read_results(), media.scored_ids)
@@ -122,28 +149,27 @@ class Replay:
         return Counter((document.doc_id, decode_document(document)) for document in documents)
 
     def curate(self) -> None:
-        self.driver.write_inputs()
+        self._write_inputs()
         self.driver.run_command("curate", "--allow-empty")
         self._check_workspace()
 
     def pack(self, option: str) -> None:
         """Pack with an option such as "outdated=stop". After a stop, remove outdated documents."""
-        self.driver.write_inputs()
+        self._write_inputs()
         error = self.driver.try_command("pack", f"pack.{option}", "--allow-empty")
         if option == "outdated=stop" and "pack.outdated" in error:
             before = self._count_packed()
             error = self.driver.try_command("pack", "pack.outdated=remove", "--allow-empty")
-            # A document also changes with a shared caption that none of its copies uses.
-            if not (error or self.model.shares_captions):
+            if not error:
                 assert before - self._count_packed(), "pack stopped without outdated documents"
         self._check_packs(error, allow_outdated=option == "outdated=keep")
 
     def compact(self) -> None:
-        self.driver.write_inputs()
+        self._write_inputs()
         self._check_packs(self.driver.try_command("workspace compact", "pack.outdated=remove"))
 
     def mix(self) -> None:
-        self.driver.write_inputs()
+        self._write_inputs()
         self.driver.write_mixture(self.uses_stored_tokens)
         error = self.driver.try_command("pack", recipe=MIXTURE)
         self._check_workspace(written=MIXTURE)
@@ -159,7 +185,7 @@ class Replay:
         assert max(epochs) - min(epochs) <= 1, f"finished texts: {epochs}"
 
     def export(self, format: str) -> None:
-        self.driver.write_inputs()
+        self._write_inputs()
         self.driver.run_command("curate", "--allow-empty")
         folder = str(self.driver.export_folder(format))
         error = self.driver.try_command("export", "--format", format, "--output", folder)
@@ -234,11 +260,23 @@ class Replay:
             self._forget_rows(where, ids, with_copies)
 
     def forget_caption(self, caption: str, with_copies: bool) -> None:
-        """Forget the rows that have ever had a caption, either given or corrected."""
+        """Forget the rows that have ever had a caption, whether given, joined or corrected."""
         if caption in self.driver.scan():
-            column = "metadata->>'note'" if self.driver.layout.media == "text" else "caption"
-            where = f"source = 'source' AND ({column}) = '{caption}'"
+            where = f"source = 'source' AND '{caption}' IN (caption, metadata->>'note')"
             self._forget_rows(where, set(self.model.owners_by_caption[caption]), with_copies)
+
+    def forget_left_out(self) -> None:
+        """Forget a row that no run has read. Its copies must go too, unless there is a warning."""
+        model = self.model
+        unread = [s for s in model.left_out if s.id not in model.contents_by_id]
+        if not unread:
+            return
+        sample = unread[0]
+        request = ("--where", f"sample_id = '{sample.id}'", "--keep-copies", "--yes")
+        self.driver.run_command("forget", *request)
+        model.forgotten_keys.add(model.key_of(sample))
+        if "warning" not in self.driver.output:
+            self._note_removal({model.parts_of(sample.row.content).whole})
 
     def forget_item(self, number: int, with_copies: bool) -> None:
         item = self.model.inputs.items[number]
@@ -250,6 +288,8 @@ class Replay:
         """Forget the rows with these ids, and any duplicates, by a condition that selects them."""
         model = self.model
         samples = [sample for sample in model.samples if sample.id in ids]
+        if not where.startswith("sample_id") and not model.unread_ids.isdisjoint(ids):
+            return  # The model does not know what the workspace knows about their contents.
         histories = [model.contents_by_id.get(id_, ()) for id_ in ids]
         if where.startswith("sample_id"):
             contents = {sample.row.content for sample in samples}
@@ -261,6 +301,7 @@ class Replay:
         duplicates = [other for sample in samples for other in model.duplicates_of(sample)]
         if with_copies:
             contents.update(other.row.content for other in duplicates)
+            contents.update(*map(model.references_of, samples))
         must_ask = any(other.id not in ids for other in duplicates)
         self._forget(
             where, [model.parts_of(content) for content in contents], with_copies, must_ask
@@ -287,7 +328,14 @@ class Replay:
         files = {file for parts in requested for file in parts.files}
         if error and not with_copies:  # A file also stays if only such a deleted row shares it.
             files = set(filter(self.driver.is_blocked, files - shared_files))
-        cleared = self.model.forget({parts.whole for parts in requested} | files)
+        self._note_removal({parts.whole for parts in requested} | files)
+
+    def _note_removal(self, contents: set) -> None:
+        """Remove the contents that a takedown has removed from the model too, and compare both."""
+        cleared = self.model.forget(contents)
+        for sample in self.model.left_out:  # Its index may show that it has one of the contents.
+            if self.driver.is_blocked(sample.id):
+                self.model.forgotten_keys.add(self.model.key_of(sample))
         for labels, name in ((self.model.labels, "good"), (self.model.corrections, "override")):
             for id_ in cleared - self.driver.read_labelled_ids(name):
                 labels.pop(id_, None)

@@ -266,3 +266,21 @@ def test_a_seed_determines_a_history_with_all_steps():
 def test_the_model_does_not_import_the_product():
     code = "import sys, tests.pipelines.histories.model; assert 'nextscale' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[3], check=True)
+
+
+def test_results_follow_the_joins_of_one_source_although_another_has_not_changed(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
+    operations = [
+        ("add_file", "file-1", 3),
+        ("add_reference", 100),
+        # This row has a low quality, so that the view shows the caption of `samples`.
+        ("add_row", "file-1", 0, {"name": "rejected", "content": 10}),
+        ("publish_caption", "rejected"),
+        ("change_setting", "joins_captions", True),
+        ("curate",),
+        ("correct", "file-1", 1, "A pattern with number 99."),
+        ("curate",),
+        ("change_setting", "joins_captions", False),
+        ("curate",),
+    ]
+    replay(History("image_folder", operations), tmp_path)

@@ -12,8 +12,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.formats import json_records
 from nextscale.pipelines.sources.index import list_source
-from nextscale.pipelines.sources.joined_tables import index_and_join
 from nextscale.pipelines.sources.source import Annotations, Source
+from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
 from tests.pipelines.sources.test_pair_formats import lines, parquet, tar
 
 FILES = {"a.jpg": b"a", "b.jpg": b"b"}
@@ -31,12 +31,12 @@ CONTAINERS = {
 @pytest.mark.parametrize("kind", CONTAINERS)
 def test_an_edited_table_reaches_the_samples_of_any_container(put, workspace, kind):
     storage = Storage(str(workspace))
-    # notes.csv gives b.jpg a caption and the owner 7, and people.json adds this owner's license.
+    # notes.csv gives b.jpg a caption and the owner 7, and people.json adds its license.
     joins = (
-        Annotations(path="notes.csv"),
-        Annotations(path="people.json", records=".", by="id", column="key", id_column="owner"),
+        Annotations(path="notes.csv", by="name"),
+        Annotations(path="people.json", records=".", by="stem", column="key"),
     )
-    root = put(CONTAINERS[kind] | {"people.json": b'{"7": {"license": "CC0"}}'})
+    root = put(CONTAINERS[kind] | {"people.json": b'{"b": {"license": "CC0"}}'})
     source = Source(name="s", kind=kind, media="image", path=root, annotations=joins)
     for caption in ("A cat.", "A corrected cat."):
         source.storage.write("notes.csv", f"file_name,text,owner\nb.jpg,{caption},7".encode())
@@ -52,7 +52,7 @@ def test_an_edited_table_reaches_the_samples_of_any_container(put, workspace, ki
     [
         ({"path": "gone.csv"}, "gone.csv is not a table there"),
         ({"path": "t.csv"}, "set `column` in `annotations` to one of name, text"),
-        ({"path": "t.csv", "by": "line"}, "join by name or id"),
+        ({"path": "t.csv", "by": "line"}, "join by path or id"),
         ({"path": "t.csv", "column": "name", "caption_column": "x"}, "`caption_column`"),
         ({"path": "t.json", "records": "rows"}, "set `records` to one of data"),
     ],

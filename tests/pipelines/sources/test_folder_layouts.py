@@ -114,7 +114,7 @@ def test_damaged_lines_of_a_metadata_file_fail_the_images_without_a_caption(
     samples = index(workspace, Source(name="s", kind="folder", path=put(files)))
     # The image c.jpg fails because the unreadable last line might have been its row.
     assert kinds(samples) == {"a.jpg": "bad_sidecar", "b.jpg": None, "c.jpg": "bad_sidecar"}
-    assert "metadata.jsonl: row 2 is damaged" in samples["error"][2]["message"].as_py()
+    assert "metadata.jsonl: row 3 is damaged" in samples["error"][2]["message"].as_py()
 
 
 @pytest.mark.parametrize("kind", ["webdataset", "parquet", "jsonl", "csv"])

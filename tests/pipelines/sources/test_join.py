@@ -4,7 +4,9 @@ import hashlib
 import io
 import json
 import random
+import time
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -13,10 +15,22 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.sources import join, joined_tables
+from nextscale.pipelines.sources import index, join, joined_tables
 from nextscale.pipelines.sources.index import list_source
+from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.source import Annotations, Source
-from tests.pipelines.projects import HASHES, command, save_image, save_recipe, save_rows, select
+from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
+from nextscale.pipelines.tools.workspace.forget.removal import select_samples
+from tests.pipelines.histories.media import create_video
+from tests.pipelines.projects import (
+    HASHES,
+    command,
+    conversation,
+    save_image,
+    save_recipe,
+    save_rows,
+    select,
+)
 from tests.pipelines.sources.test_pair_formats import lines, parquet, tar
 
 BY_UID = {"by": "id", "column": "uid", "id_column": "uid"}
@@ -28,9 +42,7 @@ def joined(root, workspace, *annotations, kind="folder", **settings):
     annotations = tuple(Annotations(**entry) for entry in annotations)
     source = Source(name="s", kind=kind, path=root, annotations=annotations, **settings)
     storage = Storage(str(workspace))
-    record = joined_tables.index_and_join(
-        storage, source, list_source(source), materialize, "samples/s"
-    )
+    record = index_and_join(storage, source, list_source(source), materialize, "samples/s")
     rows = [row for path in record.paths() for row in storage.read_table(path).to_pylist()]
     return {row["key"]: row for row in rows}
 
@@ -86,23 +98,33 @@ def test_ray_data_gives_the_same_bytes(ray_session, tmp_path, monkeypatch):
     assert sorted(map(Path.read_bytes, parts[0])) == sorted(map(Path.read_bytes, parts[1]))
 
 
-def test_the_most_specific_name_wins_and_a_whole_path_means_one_file(put, workspace):
-    rows = [{"file_name": name, "caption": name} for name in ("1.jpg", "2.jpg", "b/2", "3")]
-    names = ("1.jpg", "a/1.jpg", "a/2.jpg", "a/b/2.jpg", "a/b/3.jpg", "a/b/33.jpg")
-    root = put(dict.fromkeys(names, b"image") | {"t.jsonl": lines(*rows)})
-    expected = ["1.jpg", None, "2.jpg", "b/2", "3", None]
-    assert captions(joined(root, workspace, {"path": "t.jsonl"})) == dict(
-        zip(names, expected, strict=True)
-    )
-
-
-def test_a_name_with_its_extension_wins_over_its_stem(tmp_path):
-    rows = [{"file_name": name, "caption": name} for name in ("1", "1.jpg", "2.jpg", "2")]
+@pytest.mark.parametrize(
+    ("kind", "by", "name"),
+    [
+        ("folder", "path", "a/1.jpg"),
+        ("folder", "path", "./a/1.jpg"),
+        ("folder", "name", "1.jpg"),
+        ("folder", "stem", "1"),
+        ("folder", "key", "a/1.jpg"),
+        ("webdataset", "path", "0.tar/a/1.jpg"),
+        ("webdataset", "member", "a/1.jpg"),
+        ("webdataset", "name", "1.jpg"),
+        ("webdataset", "stem", "1"),
+        ("webdataset", "key", "0.tar/a/1"),
+    ],
+)
+def test_a_row_only_matches_by_the_key_that_the_recipe_states(tmp_path, kind, by, name):
+    files = {"a/1.jpg": b"a", "a/11.jpg": b"b"}
+    # All other ways to name the file are in the table too.
+    names = {"1", "1.jpg", "a/1.jpg", "0.tar/a/1.jpg", "b/1.jpg"}
+    others = {other for other in names if other.count("/") != name.removeprefix("./").count("/")}
+    rows = [{"file_name": other, "caption": "Wrong."} for other in sorted(others)]
     source = Storage(str(tmp_path / "source"))
-    for name, data in {"1.jpg": b"a", "a/2.jpg": b"b", "t.jsonl": lines(*rows)}.items():
-        source.write(name, data)
-    samples = joined(source.root, tmp_path / "workspace", {"path": "t.jsonl"})
-    assert captions(samples) == {"1.jpg": "1.jpg", "a/2.jpg": "2.jpg"}
+    source.write("t.jsonl", lines(*rows, {"file_name": name, "caption": "Right."}))
+    for path, data in (files if kind == "folder" else {"0.tar": tar(files)}).items():
+        source.write(path, data)
+    samples = joined(source.root, tmp_path / "workspace", {"path": "t.jsonl", "by": by}, kind=kind)
+    assert [caption for _, caption in sorted(captions(samples).items())] == ["Right.", None]
 
 
 @pytest.mark.parametrize("kind", ["folder", "webdataset"])
@@ -112,16 +134,52 @@ def test_a_name_of_several_samples_is_an_error_in_any_row(put, workspace, kind):
         files = {f"{name}.tar": tar({"7.jpg": b"image"}) for name in "ab"}
     rows = [{"file_name": f"{number}.jpg", "caption": "A cat."} for number in range(500, 0, -1)]
     root = put(files | {"t.jsonl": lines(*rows)})
-    with pytest.raises(ConfigError, match=r"7(\.jpg)? may be a(\.tar)?/7 or b(\.tar)?/7"):
-        joined(root, workspace, {"path": "t.jsonl"}, kind=kind)
+    with pytest.raises(ConfigError, match=r"is not unique, because a(\.tar)?/7.* and b(\.tar)?/7"):
+        joined(root, workspace, {"path": "t.jsonl", "by": "name"}, kind=kind)
+
+
+@pytest.mark.parametrize("media", ["image", "video", "text", "conversation"])
+@pytest.mark.parametrize("num_tables", [1, 2])
+def test_ids_that_each_shard_numbers_anew_need_a_table_for_each_shard(tmp_path, media, num_tables):
+    source = Storage(str(tmp_path / "source"))
+    for number in range(2):
+        content = {
+            "image": {"image": f"{number}.jpg"},
+            "video": {"video": f"{number}.mp4"},
+            "text": {"text": f"Text {number}."},
+            "conversation": conversation([f"{number}.jpg"], "A cat."),
+        }
+        source.write(f"{number}.jsonl", lines({"uid": 0, "shard": number} | content[media]))
+    for number in range(num_tables):
+        source.write(f"../m/{number}.parquet", parquet({"uid": 0, "rating": number}))
+    settings = {"kind": "jsonl", "media": media}
+    with pytest.raises(ConfigError, match=r"0.jsonl#0 and 1.jsonl#0 have it.*\{shard\}"):
+        joined(source.root, tmp_path / "w", {"path": "../m"} | BY_UID, **settings)
+
+    entry = {"path": "../m/{shard}.parquet"} | BY_UID
+    samples = joined(source.root, tmp_path / "w", entry, **settings).values()
+    fields = [json.loads(sample["metadata"]) for sample in samples]
+    ratings = {values["shard"]: values.get("rating") for values in fields}
+    assert ratings == {0: 0, 1: 1 if num_tables == 2 else None}
+
+
+def test_an_edit_does_not_get_the_instruction_that_has_produced_its_input(put, workspace):
+    edits = [{"before": "0.jpg", "after": "1.jpg"}, {"before": "1.jpg", "after": "2.jpg"}]
+    files = {f"{number}.jpg": b"image" for number in range(3)} | {"edits.jsonl": lines(*edits)}
+    root = put(files | {"t.csv": b"file_name,caption\n1.jpg,Add a hat."})
+    columns = PairColumns(images=("before", "after"), instruction="")
+    samples = joined(root, workspace, {"path": "t.csv"}, kind="pairs", columns=columns)
+    by_output = {row["files"][-1]["uri"]: row["caption"] for row in samples.values()}
+    assert by_output == {"1.jpg": "Add a hat.", "2.jpg": None}
 
 
 def test_each_tar_only_gets_the_rows_of_its_own_table(put, workspace):
     files = {f"{name}.tar": tar({"0.jpg": b"image"}) for name in "abc"}
     files |= {f"{name}.jsonl": lines({"file_name": "0.jpg", "caption": name}) for name in "bc"}
-    samples = joined(put(files), workspace, {"path": "*.jsonl"}, kind="webdataset")
+    samples = joined(
+        put(files), workspace, {"path": "{shard}.jsonl", "by": "name"}, kind="webdataset"
+    )
     assert captions(samples) == {"a.tar/0": None, "b.tar/0": "b", "c.tar/0": "c"}
-    assert samples["a.tar/0"]["error"]["message"] == "a.jsonl is missing"
 
 
 @pytest.mark.parametrize(
@@ -139,8 +197,10 @@ def test_a_named_caption_wins_and_the_other_stays_available(put, workspace, colu
 @pytest.mark.parametrize(
     ("table", "settings", "message"),
     [
-        (lines({"file_name": "b.jpg"}), {}, "no `file_name` in t.jsonl is the name of a sample"),
-        (lines({"file_name": "a.jpg"}) + b"\n{oops", {"subset": True}, "subset is incomplete"),
+        (lines({"file_name": "b.jpg"}), {}, "'b.jpg', is the path of a sample, such as 'a.jpg'"),
+        (lines({"file_name": "a.jpg"}) + b"\n{oops", {"subset": True}, "row 2 is damaged"),
+        (lines({"file_name": "a.jpg"}) + b'\n{"file_name": "b', {}, "row 2 is damaged"),
+        (lines(*[{"file_name": "a.jpg"}] * 2), {}, "row 1 and t.jsonl row 2 .*several_captions"),
     ],
 )
 def test_a_join_that_cannot_be_right_stops_the_run(put, workspace, table, settings, message):
@@ -202,9 +262,12 @@ def test_a_pool_in_the_layout_of_datacomp_grows_and_forgets(tmp_path, monkeypatc
     assert "5 of 6 samples have a row in ../subset.npy" in output
     assert select(TEXTS) == [f"Pattern number {n}." for n in (1, 2, 3, 4)]
     assert select("SELECT count(*) FROM results WHERE status = 'failed'") == [0]
-    assert select("SELECT metadata->>'alt_text' FROM samples") == [
-        f"Buy item {n}" for n in range(5)
-    ]
+    # The sample outside of the subset is an ordinary row with all fields, but was never read.
+    alt_texts = select("SELECT metadata->>'alt_text' FROM samples")
+    assert alt_texts == [f"Buy item {n}" for n in range(6)]
+    left_out = "SELECT status, caption, width FROM results WHERE reason = 'not_in_subset'"
+    assert select(left_out) == [("rejected", "Pattern number 5.", None)]
+    assert "failed" not in output
     assert "have a row" not in command("curate", recipe)
 
     command("forget", recipe, "--where", "caption = 'Pattern number 2.'")
@@ -212,7 +275,7 @@ def test_a_pool_in_the_layout_of_datacomp_grows_and_forgets(tmp_path, monkeypatc
     assert select(TEXTS) == [f"Pattern number {n}." for n in (1, 3, 4)]
     storage = Storage("workspace")
     tables = [path for path, _, _ in storage.find("") if path.endswith(PARQUET_SUFFIXES)]
-    assert any(path.startswith("joined/pool/1/") for path in tables)
+    assert any(path.startswith("unjoined/pool/") for path in tables)
     for path in tables:
         text = str(storage.read_table(path).to_pylist())
         assert not any(trace in text for trace in (UIDS[2], "Buy item 2", "number 2")), path
@@ -239,20 +302,6 @@ def test_annotations_that_are_added_later_score_no_image_again(tmp_path, monkeyp
     command("curate", save_recipe("photos", source=source | {"annotations": [{"path": "t.jsonl"}]}))
     assert select("SELECT key FROM results WHERE metadata->>'licence' = 'CC0'") == ["c.png"]
     assert {*map(Path.read_bytes, Path("workspace/scores").rglob("*.pq"))} == set(scores)
-
-
-def test_ids_that_each_shard_numbers_anew_are_not_guessed(put, workspace):
-    files = {f"{n}.tar": tar({"a.jpg": b"image", "a.json": b'{"uid": 0}'}) for n in range(2)}
-    files |= {f"m/{n}.jsonl": lines({"uid": 0, "caption": f"Tar {n}."}) for n in range(2)}
-    with pytest.raises(ConfigError, match=r"0 may be 0.tar/a or 1.tar/a"):
-        joined(put(files), workspace, {"path": "m"} | BY_UID, kind="webdataset")
-
-
-def test_the_tables_of_a_folder_add_their_columns_and_replace_nulls(put, workspace):
-    files = {f"t.parquet/{name}.parquet": parquet({"file_name": "a.jpg", name: 1}) for name in "xy"}
-    root = put(files | {"a.jpg": b"a", "a.json": b'{"x": null, "z": null}'})
-    [sample] = joined(root, workspace, {"path": "t.parquet"}).values()
-    assert json.loads(sample["metadata"]) == {"x": 1, "y": 1, "z": None}
 
 
 def test_lines_only_fit_one_table(put, workspace):
@@ -284,3 +333,155 @@ def test_a_takedown_reaches_samples_outside_a_subset_which_can_be_removed(tmp_pa
     command("forget", recipe, "--where", "caption = 'The pattern b.'")
     command("curate", save_recipe("photos"))
     assert select(TEXTS) == ["The pattern a.", "The pattern c."]
+
+
+def test_nulls_are_no_values_and_a_different_value_is_reported(put, workspace, caplog):
+    rows = [{"file_name": "a.jpg", "x": 1, "y": 1, "same": 3}, {"file_name": None, "x": 5}]
+    own = b'{"x": null, "y": 2, "z": null, "same": 3}'
+    root = put({"t.parquet": parquet(*rows), "a.jpg": b"a", "a.json": own, "b.jpg": b"b"})
+    samples = joined(root, workspace, {"path": "t.parquet"})
+    assert json.loads(samples["a.jpg"]["metadata"]) == {"x": 1, "y": 2, "z": None, "same": 3}
+    assert samples["b.jpg"]["error"] is None
+    assert "1 samples keep the `y` that they have" in caplog.text
+    assert "`same`" not in caplog.text
+
+
+def test_a_joined_caption_replaces_a_garbled_one(put, workspace):
+    files = {f"{name}.jpg": b"image" for name in "ab"}
+    files |= {f"{name}.txt": "A caf\ufffd.".encode() for name in "ab"}
+    root = put(files | {"t.jsonl": lines({"file_name": "a.jpg", "caption": "A café."})})
+    samples = joined(root, workspace, {"path": "t.jsonl"})
+    assert (samples["a.jpg"]["caption"], samples["a.jpg"]["error"]) == ("A café.", None)
+    assert samples["b.jpg"]["error"]["type"] == "bad_text"
+
+
+@pytest.fixture
+def three_photos(tmp_path, monkeypatch):
+    """Write the images a, b and c with captions, and work in their parent folder."""
+    monkeypatch.chdir(tmp_path)
+    for name in "abc":
+        save_image(f"photos/{name}.png", ord(name), caption=f"The pattern {name}.")
+
+
+def save_joined(*annotations, **sections):
+    return save_recipe("photos", source={"annotations": annotations}, **sections)
+
+
+SIMILARITY = "(metadata->>'similarity')::FLOAT"
+
+
+@pytest.mark.usefixtures("three_photos")
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"captions": {"keep_given_if": f"{SIMILARITY} > 0.1"}},
+        {"decide": {"rules": [{"name": "best", "top": 1.0, "by": SIMILARITY}]}},
+        {"decide": {"rules": [{"name": "junk", "keep": "caption NOT LIKE 'Click%'"}]}},
+    ],
+    ids=["keep_given_if", "top", "keep"],
+)
+def test_each_of_several_captions_is_judged_with_the_fields_of_its_own_row(sections):
+    rows = [
+        {"file_name": "a.png", "new": "A bright pattern.", "similarity": 0.3},
+        {"file_name": "a.png", "new": "Click here to read more", "similarity": 0.01},
+        {"file_name": "a.png", "new": "Click here, without a score"},
+        {"file_name": "a.png", "new": "Many bright colours.", "similarity": 0.3, "weight": 3},
+    ]
+    save_rows("t.jsonl", rows)
+    entry = {"path": "../t.jsonl", "caption_column": "new", "several_captions": True}
+    recipe = save_joined(entry | {"subset": True}, **sections)
+    command("curate", recipe)
+    choices = "SELECT unnest(segments[1].choices, recursive := true) FROM documents"
+    assert select(choices) == [("A bright pattern.", 0.25), ("Many bright colours.", 0.75)]
+
+    # A takedown finds a sample by a text that no document has, and by the fields of that row.
+    command("forget", recipe, "--where", f"caption LIKE '%more' AND {SIMILARITY} < 0.1", "--verify")
+    assert select(TEXTS) == []
+
+
+@pytest.mark.usefixtures("three_photos")
+def test_a_takedown_searches_every_text_that_the_view_lists():
+    for table in ("first", "second", "unused"):
+        save_rows(f"{table}.jsonl", [{"file_name": "a.png", "caption": f"The {table} text."}])
+    entries = [
+        {"path": f"../{name}.jsonl", "caption_column": "caption"} for name in ("first", "second")
+    ]
+    recipe = save_joined(*entries, {"path": "../unused.jsonl"})
+    command("curate", recipe)
+    texts = select(
+        "SELECT text, origin FROM texts JOIN samples USING (sample_id) WHERE key = 'a.png'"
+    )
+    joined_texts = [(f"The {table} text.", "joined") for table in ("first", "second", "unused")]
+    assert texts == sorted([("The pattern a.", "given"), *joined_texts])
+    assert select(TEXTS) == ["The pattern b.", "The pattern c.", "The second text."]
+
+    for text, _ in texts:
+        removal = select_samples(Storage("workspace"), f"caption = '{text}'", [], with_copies=False)
+        assert removal.files == {"photos/a.png"}, text
+
+
+@pytest.mark.usefixtures("three_photos")
+def test_a_forgotten_caption_does_not_move_to_a_namesake():
+    save_image("photos/garden/a.png", 0, caption="A garden.")
+    save_rows("t.jsonl", [{"file_name": "a.png", "new": "The owner of house 12."}])
+    recipe = save_joined({"path": "../t.jsonl", "caption_column": "new"})
+    command("curate", recipe)
+    command("forget", recipe, "--where", "caption LIKE '%house 12%'", "--verify")
+    assert "0 of 4 samples have a row" in command("curate", recipe)
+    assert select(TEXTS) == ["A garden.", "The pattern b.", "The pattern c."]
+
+
+@pytest.mark.usefixtures("three_photos")
+def test_a_takedown_warns_that_a_sample_outside_of_a_subset_was_never_read():
+    save_rows("t.jsonl", [{"file_name": "a.png"}])
+    recipe = save_joined({"path": "../t.jsonl", "subset": True})
+    command("curate", recipe)
+    assert "warning" in command("forget", recipe, "--where", "key = 'b.png'", "--with-copies")
+
+
+@pytest.mark.usefixtures("three_photos")
+def test_named_fields_are_checked_with_the_joined_ones():
+    save_rows("t.jsonl", [{"file_name": "a.png", "faces": [[0.1, 0.1, 0.9, 0.9]]}])
+    recipe = save_joined({"path": "../t.jsonl"})
+    output = command("curate", recipe, "documents.blur_boxes=face", status=2)
+    assert "no `metadata.face`: choose one of faces" in output
+    command("curate", recipe, "documents.blur_boxes=faces")
+
+
+def test_adding_and_removing_a_join_reads_no_file_again_and_moves_no_id(tmp_path, monkeypatch):
+    """The ids of rows with one image depend on the order in which runs have seen them."""
+    monkeypatch.chdir(tmp_path)
+    save_image("crawl/0.png", 0)
+    save_rows("t.jsonl", [{"file_name": "0.png", "licence": "CC0"}])
+    rows = []
+    ids = set()
+    for number, joins in enumerate(([], [], [{"path": "../t.jsonl"}], [])):
+        recipe = save_recipe("crawl", "jsonl", {"annotations": joins})
+        if number:
+            with patch.object(index, "index_files", side_effect=AssertionError("read again")):
+                command("curate", recipe)
+        rows.insert(0, {"image": "0.png", "caption": f"The caption {number}."})
+        save_rows("crawl/0.jsonl", rows)
+        command("curate", recipe)
+        earlier, ids = ids, set(select("SELECT sample_id, caption FROM samples"))
+        assert earlier < ids
+
+
+@pytest.mark.parametrize("shots", [None, {"min_clip_s": 0.5}], ids=["whole videos", "shots"])
+def test_a_table_of_licences_computes_no_video_again(tmp_path, monkeypatch, shots):
+    monkeypatch.chdir(tmp_path)
+    Path("clips").mkdir()
+    Path("clips/0.mp4").write_bytes(create_video(2))
+    Path("clips/0.txt").write_text("A pattern of grey cells.")
+    save_rows("t.jsonl", [{"file_name": "0.mp4", "licence": "CC0"}])
+    sections = {"media": "video", "scores": [{"name": "motion", "operators": ["motion"]}]}
+    sections["clips"] = {"shots": shots}
+    sections["frames"] = {"min_frames": 1, "flow": {"method": "dis"}}
+    command("curate", save_recipe("clips", **sections))
+    started_s = time.time()
+    source = {"annotations": [{"path": "../t.jsonl"}]}
+    command("curate", save_recipe("clips", source=source, **sections))
+
+    assert select("SELECT metadata->>'licence' FROM results WHERE status = 'kept'") == ["CC0"]
+    computed = f'SELECT "table" FROM runs WHERE started_unix_s > {started_s} AND rows_computed > 0'
+    assert set(select(computed)) <= {"samples/clips", "captions/clips"}

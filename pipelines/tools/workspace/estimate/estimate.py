@@ -272,7 +272,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
         kind, name, _ = parse_table(phase.table)
         # If media are downloaded or generated, the source is indexed as links instead of samples.
         index_kind = Tables.LINKS if recipe.media_phase else Tables.SAMPLES
-        if kind == Tables.JOINED:  # The sample has its annotations already.
+        if kind == Tables.UNJOINED:  # The sample has its annotations already.
             record = TableRecord(phase.table, fingerprint="", row_spec="", key="", parts=())
         elif kind == index_kind:  # The sample replaces the index of the whole source.
             record = _write_samples(storage, phase.table, sample.tables[name])

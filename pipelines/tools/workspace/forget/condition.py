@@ -1,7 +1,7 @@
 """Evaluate the condition of a takedown (``--where``) on everything that is stored about samples.
 
 A sample matches if the condition holds for its current values, or for any earlier ones. ``caption``
-stands for each of its captions: given, inherited, generated or corrected.
+stands for each of its texts (see `infra.sql.texts`), including answers that no table has yet.
 """
 
 from typing import NamedTuple
@@ -10,25 +10,20 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, texts
 from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.tables.former_samples import POSITIONS
 from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import Files
+from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.tools.workspace.forget.stored import Stored, select_copied_ids
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 _COPY_KINDS = frozenset({Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS})
-# These columns of other tables than `samples` and `scores` contain captions.
-_CAPTIONS = {
-    "caption": "caption",
-    "captions": "unnest(captions)",
-    "text": "text",
-    "variants": "unnest(variants).text",
-    "transitions": "unnest(transitions).text",
-}
+_ANSWERS = f"{ANSWERS}/{Tables.CAPTIONS}"
 
 
 class Matches(NamedTuple):
@@ -60,7 +55,9 @@ def _match(stored: Stored, condition: str) -> Matches:
         stored, names, "FROM stored_samples WHERE _is_current", stored.current
     )
     all_samples = "FROM stored_samples UNION ALL BY NAME FROM unknown_samples"
-    all_rows = _join_values(stored, names, all_samples, [*stored.current, *stored.earlier])
+    answers = own_parquet_files(stored.storage, _ANSWERS) if "caption" in names else []
+    all_files = [*stored.current, *stored.earlier, *([Files(answers, ())] if answers else [])]
+    all_rows = _join_values(stored, names, all_samples, all_files)
 
     matches = stored.select(f"SELECT sample_id FROM ({all_rows}) WHERE {condition}")
     verdicts = stored.select_rows(
@@ -103,7 +100,7 @@ def _join_values(stored: Stored, names: frozenset[str], samples: str, groups: li
 
     Only the columns ``names`` are joined. ``_lacks_values`` is true if one was never stored.
     """
-    if "caption" in names:
+    if not names.isdisjoint(("caption", "metadata")):
         samples = _with_all_captions(stored, samples, groups)
 
     columns = ["_samples.*"]
@@ -125,20 +122,22 @@ def _join_values(stored: Stored, names: frozenset[str], samples: str, groups: li
 
 
 def _with_all_captions(stored: Stored, samples: str, groups: list[Files]) -> str:
-    """Return a query that repeats the rows of ``samples`` with each of their other captions."""
-    selects = []
-    for paths, columns in groups:
-        if parse_table(paths[0]).kind not in (Tables.SAMPLES, Tables.SCORES):
-            rows = scan_files(stored.storage, paths)
-            texts = (_CAPTIONS[name] for name in columns if name in _CAPTIONS)
-            selects += [f"SELECT sample_id, {text} AS _caption FROM {rows}" for text in texts]
+    """Return a query that repeats the rows of ``samples`` with each of their other texts."""
+    selects = [
+        texts.select_texts(stored.storage, files)
+        for files in groups
+        if parse_table(files.paths[0]).kind in (*texts.KINDS, ANSWERS)
+    ]
     if not selects:
         return samples
+    distinct = f"SELECT DISTINCT sample_id, text, metadata FROM ({' UNION ALL '.join(selects)})"
+    packed = f"SELECT sample_id, struct_pack(text, metadata) AS _text FROM ({distinct})"
     return f"""
         FROM ({samples}) UNION ALL BY NAME
-        SELECT * EXCLUDE (_caption) REPLACE (_caption AS caption)
-        FROM ({samples}) JOIN ({" UNION ALL ".join(selects)}) USING (sample_id)
-        WHERE _caption <> coalesce(caption, '')
+        SELECT * EXCLUDE (_text)
+            REPLACE (_text.text AS caption, {texts.metadata_of_text("_text")} AS metadata)
+        FROM ({samples}) JOIN ({packed}) USING (sample_id)
+        WHERE _text.text <> trim(coalesce(caption, '')) OR _text.metadata IS NOT NULL
     """
 
 

@@ -88,7 +88,6 @@ def find_heirs(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
     for paths, _ in (*stored.current, *stored.earlier):
         if Tables.INHERITED_CAPTIONS.includes(paths[0]):
             rows = scan_files(stored.storage, paths)
-            donors = f"SELECT sample_id, unnest(inherited_from) AS donor FROM {rows}"
-            sql = f"SELECT sample_id FROM ({donors}) WHERE donor IN (FROM ids)"
+            sql = f"SELECT sample_id FROM {rows} WHERE inherited_from IN (FROM ids)"
             heirs |= stored.select(sql, ids=ids)
     return frozenset(heirs)

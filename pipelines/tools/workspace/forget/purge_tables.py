@@ -23,6 +23,7 @@ from nextscale.pipelines.engine.id_search import (
     other_rows,
     read_without,
 )
+from nextscale.pipelines.engine.pool import count_failed
 from nextscale.pipelines.engine.row_inputs import (
     INPUT_DIGEST,
     part_version,
@@ -198,7 +199,7 @@ def _write_without(
     file = part_file(part.origin, digest(part.file, part.version, *map(str, removed)))
     path = f"{table}/{file}"
     version = storage.write_part(path, rows, rows.schema, key)
-    num_failed = len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
+    num_failed = count_failed(rows)
 
     has_sidecar = storage.exists(path_of(old_path))
     if has_sidecar:

@@ -117,8 +117,8 @@ def _create_samples_view(stored: Stored) -> None:
         if Tables.SAMPLES.includes(files.paths[0]):
             rows = scan_files(stored.storage, files.paths)
             selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")
-    # A sample that a subset leaves out is only stored in the tables before that join.
-    for table in catalog.table_paths(stored.storage, {Tables.JOINED}):
+    # If a run has stopped at its joins, new samples are only stored in the index before them.
+    for table in catalog.table_paths(stored.storage, {Tables.UNJOINED}):
         for files in list_stored_files(stored.storage, table):
             rows = f"{scan_files(stored.storage, files.paths)} ANTI JOIN samples USING (sample_id)"
             selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")

@@ -13,6 +13,7 @@ from nextscale.pipelines.sources.formats.file_types import (
     table_kind,
 )
 from nextscale.pipelines.sources.formats.messages import chat_columns
+from nextscale.pipelines.sources.source import SHARD
 from nextscale.pipelines.tools.workspace.layouts.from_folders import (
     file_patterns,
     guess_folder,
@@ -21,9 +22,9 @@ from nextscale.pipelines.tools.workspace.layouts.from_folders import (
 )
 from nextscale.pipelines.tools.workspace.layouts.from_tables import (
     Guess,
+    describe_join,
     file_fields,
     guess_table,
-    join_by_name,
     knows_folders,
 )
 from nextscale.pipelines.tools.workspace.layouts.names import (
@@ -94,11 +95,13 @@ def _guess_tars(survey: Survey, guesses: list[Guess]) -> Layout:
     uris = {file.uri for file in survey.files}
     layouts = [plain]
     for guess in guesses[:MAX_SHARDS]:
-        if guess.has_texts and file_fields(survey, guess.table):
-            joined = join_by_name(survey, guess.table)
-            stem, suffix = split_name(guess.table.uri)
+        fields = file_fields(survey, guess.table) if guess.has_texts else []
+        stem, suffix = split_name(guess.table.uri)
+        # The names in a tar are only known by reading it, so each key is tried.
+        for by in ("member", "name", "path") if fields else ():
+            joined = describe_join(survey, guess.table, fields[0], by)
             if f"{stem}.tar" in uris:
-                joined["path"] = f"*.{suffix}"
+                joined["path"] = f"{SHARD}.{suffix}"
             layouts.append(replace(plain, settings=plain.settings | {"annotations": [joined]}))
     return next((layout for layout in layouts if gives_texts(layout, survey.path)), plain)
 

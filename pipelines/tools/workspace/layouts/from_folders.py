@@ -3,19 +3,18 @@
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cache
 
-from nextscale.pipelines.sources.annotations import path_endings
 from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.formats.folder import find_sidecars
 from nextscale.pipelines.sources.formats.metadata import MAX_SIDECAR_BYTES, read_sidecar
-from nextscale.pipelines.sources.formats.parallel_folders import NUMBERED
+from nextscale.pipelines.sources.formats.parallel_folders import NUMBERED, name_in
 from nextscale.pipelines.sources.source import File
 from nextscale.pipelines.tools.workspace.layouts.from_tables import (
     file_fields,
-    join_by_name,
+    join_by_file,
     text_field,
 )
 from nextscale.pipelines.tools.workspace.layouts.names import (
@@ -30,6 +29,7 @@ from nextscale.pipelines.tools.workspace.layouts.names import (
     is_mask,
     is_sentence,
     order_edit,
+    path_endings,
     split_rank,
 )
 from nextscale.pipelines.tools.workspace.layouts.survey import Layout, Settings, Survey
@@ -67,7 +67,7 @@ def guess_folder(survey: Survey) -> Layout:
         folders = {posixpath.dirname(uri) for uri in survey.media}
         names |= folders if len(folders) == len(survey.media) > 1 else set()
         settings |= _find_caption_files(survey, names)
-    settings |= _find_annotations(survey)
+    settings |= _find_annotations(survey, survey.media)
     for joined in settings.get("annotations", ()):
         notes.append(f"{joined['path']} adds metadata, and captions for files that have none")
     return Layout(survey.modality.name, settings, notes)
@@ -132,20 +132,16 @@ def _has_sentence(survey: Survey, file: File) -> bool:
     return any(is_sentence(caption) for caption in captions)
 
 
-def _find_annotations(survey: Survey) -> Settings:
-    """Return ``annotations`` for the best table that names the files and has further columns."""
-    tables = []
-    for table in survey.tables:
-        fields = file_fields(survey, table)
-        names = table.fields.get(fields[0], []) if fields else []
+def _find_annotations(survey: Survey, paths: Sequence[str]) -> Settings:
+    """Return ``annotations`` for the best table that names these files and has further columns."""
+    tables = sorted(survey.tables, key=lambda table: text_field(survey, table) is None)
+    for table in tables:
         is_implicit = (table.is_folder_metadata or table.is_own_listing) and not survey.has_pairs
-        has_files = any(survey.find_media(str(name)) for name in names)
-        if has_files and len(table.names) > 1 and not is_implicit and split_rank(table.label) >= 0:
-            tables.append(table)
-    if not tables:
-        return {}
-    best = max(tables, key=lambda table: text_field(survey, table) is not None)
-    return {"annotations": [join_by_name(survey, best)]}
+        is_useful = len(table.names) > 1 and not is_implicit and split_rank(table.label) >= 0
+        joined = is_useful and file_fields(survey, table) and join_by_file(survey, table, paths)
+        if joined:
+            return {"annotations": [joined]}
+    return {}
 
 
 def guess_parallel_folders(survey: Survey) -> Layout | None:
@@ -180,11 +176,12 @@ def _describe_edits(
     """Return the settings for the patterns of edits in the folder ``common``, with their texts."""
     names = names_by_pattern[images[-1]]
     stems = (image.replace("*", name) for image in images for name in names)
+    outputs = [uri for uri in survey.media if name_in(images[-1], uri) in names]
     has_sidecars = any(stem in survey.sidecars for stem in stems)
     settings = (
         {}
         if has_sidecars
-        else _find_caption_files(survey, names, common) or _find_annotations(survey)
+        else _find_caption_files(survey, names, common) or _find_annotations(survey, outputs)
     )
 
     # Other subsets may have the same structure, such as add/input/ and remove/input/.

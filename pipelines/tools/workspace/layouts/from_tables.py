@@ -1,11 +1,13 @@
 """Guess which fields of a table hold the media and their texts, and which tables belong to it."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from statistics import fmean
 from typing import NamedTuple
 
+from nextscale.pipelines.sources.annotations import part_of_path
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import clean_name
 from nextscale.pipelines.sources.first_samples import first_samples
@@ -199,10 +201,14 @@ def _guess_captioned(survey: Survey, table: TableHead) -> Guess | None:
     if survey.has_own_media and located.num_found and not (spans or table.embedded):
         if (table.is_folder_metadata and not (located.settings or joined)) or table.is_own_listing:
             settings = {"kind": "folder"} | texts
-        elif (located.is_scattered or table.is_partial) and not any(
-            join["by"] == "line" for join in joined
-        ):
-            settings = {"kind": "folder", "annotations": [join_by_name(survey, table), *joined]}
+        elif not joined:
+            by_file = join_by_file(survey, table, survey.media)
+            # As the source, a table with a row for each caption would repeat its images.
+            is_whole = survey.modality.is_image and not survey.has_shards(table)
+            if by_file and (located.is_scattered or table.is_partial):
+                settings = {"kind": "folder", "annotations": [by_file]}
+            elif by_file and "several_captions" in by_file and is_whole:
+                settings = {"kind": "folder", "annotations": [by_file | {"subset": True}]}
     layout = Layout(survey.modality.name, settings)
     return Guess(table, layout, located.num_found, has_texts, frozenset(_strings(table, field)))
 
@@ -235,12 +241,32 @@ def _span_settings(table: TableHead) -> Settings:
     return {}
 
 
-def join_by_name(survey: Survey, table: TableHead) -> Settings:
-    """Return the `Annotations` for a table that names media files."""
+def join_by_file(survey: Survey, table: TableHead, paths: Sequence[str]) -> Settings | None:
+    """Return the `Annotations` for a table that names files, or None if no key fits ``paths``."""
+    cells = {field: _strings(table, field) for field in file_fields(survey, table)}
+    matches = {}
+    for by in ("path", "member", "name", "stem"):
+        counts = Counter(part_of_path(path, by) for path in paths)
+        for field, names in cells.items():
+            found = [counts[name] for name in set(map(clean_name, names)) if name in counts]
+            # A name that two files have means neither of them.
+            matches[field, by] = len(found) if max(found, default=0) == 1 else 0
+    field, by = max(matches, key=lambda pair: matches[pair])
+    if not matches[field, by]:
+        return None
+    return describe_join(survey, table, field, by)
+
+
+def describe_join(survey: Survey, table: TableHead, column: str, by: str) -> Settings:
+    """Return the `Annotations` that join a table by one of its columns."""
     # The rows for a part of a dataset may be in any shard of its table.
     path = shard_pattern(table.uri) if table.is_partial and survey.has_shards(table) else table.uri
-    settings = {"path": path} | table.options | {"column": file_fields(survey, table)[0]}
-    return settings | _caption_settings(survey, table, text_field(survey, table))
+    settings: Settings = {"path": path} | table.options | {"by": by, "column": column}
+    caption = text_field(survey, table)
+    keys = [clean_name(key) for key in _strings(table, column)]
+    if caption and len(set(keys)) < len(keys):
+        settings["several_captions"] = True
+    return settings | _caption_settings(survey, table, caption)
 
 
 def _find_captions(survey: Survey, table: TableHead) -> Iterator[Settings]:
@@ -263,7 +289,9 @@ def _find_captions(survey: Survey, table: TableHead) -> Iterator[Settings]:
             has_common_ids = set(_strings(table, id_column)) & set(_strings(other, column))
             is_same_file = other.uri == table.uri and column in other.names
             if id_column in table.names and (has_common_ids or is_same_file):
-                yield settings | {"by": "id", "column": column, "id_column": id_column}
+                # Such a table exists to give an image any number of captions, as in COCO.
+                key = {"by": "id", "column": column, "id_column": id_column}
+                yield settings | key | {"several_captions": True}
 
         are_lists = table_kind(table.uri) == table_kind(other.uri) == "list"
         is_parallel = len(other.records) == len(table.records) or has_word(

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from nextscale.pipelines.sources.annotations import path_endings
 from nextscale.pipelines.sources.file_paths import clean_name
 from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.media_files import VIDEO_ID_SUFFIXES, path_of
@@ -14,6 +13,7 @@ from nextscale.pipelines.tools.workspace.layouts.names import (
     MEDIA_WORDS,
     has_only_words,
     has_word,
+    path_endings,
     split_rank,
     words,
 )

@@ -103,3 +103,9 @@ def is_documentation(uri: str) -> bool:
     if uri.startswith("_") and "/" in uri:  # Our exports keep the lists of their shards there.
         return True
     return has_only_words(base_name(uri), ("readme", "license", "licence", "error", "log", "note"))
+
+
+def path_endings(path: str) -> list[str]:
+    """Return a path with fewer and fewer of its folders, such as a/b/c, b/c and c."""
+    names = path.split("/")
+    return ["/".join(names[start:]) for start in range(len(names))]

@@ -13,12 +13,13 @@ from nextscale.infra.errors import ConfigError
 from nextscale.operators.text.text_probe import TextError, parse
 from nextscale.operators.web import web_page
 from nextscale.operators.web.download_images import is_url
+from nextscale.pipelines.sources.annotations import sample_key
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.fields import root_columns
 from nextscale.pipelines.sources.first_samples import samples_to_check
-from nextscale.pipelines.sources.formats.metadata import SEVERAL, caption_column, given_choices
+from nextscale.pipelines.sources.formats.metadata import SEVERAL, caption_column, texts_of
 from nextscale.pipelines.sources.index import BARE_SAMPLES, list_source
-from nextscale.pipelines.sources.join import annotate
+from nextscale.pipelines.sources.join import annotate, list_joins
 from nextscale.pipelines.sources.media_files import path_of
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
@@ -45,8 +46,9 @@ def gives_texts(layout: Layout, path: str) -> bool:
 def read_first_samples(source: Source) -> list[Row]:
     """Return the first samples, with the ``names`` of their media, their ``text`` and ``fields``.
 
-    The fields are those of the metadata. Media at URLs and in archives count as readable, because
-    only a run can fetch them. Raises ConfigError if the source cannot be listed.
+    The fields are those of the metadata, and ``sample`` is the whole row. Media at URLs and in
+    archives count as readable, because only a run can fetch them. Raises ConfigError if the source
+    cannot be listed.
     """
     entries = list_source(source)
     _, archives = split_archives(source, entries)
@@ -64,7 +66,8 @@ def read_first_samples(source: Source) -> list[Row]:
         )
         if needs_run and described["names"] and not sample.get("error"):
             described["error"] = None
-        rows.append(described | {"fields": list(json.loads(row["metadata"] or "{}"))})
+        fields = list(json.loads(row["metadata"] or "{}"))
+        rows.append(described | {"fields": fields, "sample": sample})
     return rows
 
 
@@ -76,8 +79,7 @@ def _describe(source: Source, row: Row) -> Row:
         if row["files"] and source.pair_columns.mask:
             files = files[:-1]
         names = [file["column"] or file["uri"] for file in files]
-        captions = given_choices(source.caption_column, [(row["caption"], row["metadata"])])
-        captions = captions if source.modality.example == "image" else captions[:1]
+        captions = [text for text in texts_of(row) if text["weight"]]
         is_member = source.kind == "webdataset"
         return {
             "names": [row["key"]] if is_member else names,
@@ -110,12 +112,17 @@ def _describe(source: Source, row: Row) -> Row:
 
 def prove(source: Source) -> list[str]:
     """Return notes with one example, and with a warning if samples fail. Raises ConfigError."""
-    rows = read_first_samples(source)
+    try:
+        rows = read_first_samples(source)
+    except ConfigError as error:
+        list_source(source)  # The caller reports such a mistake, but does not run the joins.
+        return [f"warning: {error}"]
     readable = [row for row in rows if row["error"] is None]
     errors = [row["error"]["message"] for row in rows if row["error"]]
     notes = []
     if readable:
         notes += _show_example(source, readable)
+        notes += _show_joins(source, readable)
         notes += _list_unused_columns(source, readable)
     tokens = {token for row in readable for token in _TOKEN.findall(row["text"] or "")}
     if tokens and source.modality.example:
@@ -149,6 +156,29 @@ def _show_example(source: Source, rows: list[Row]) -> list[str]:
         notes.append(
             "warning: the edits have no instructions: set `caption_files` or "
             "`columns.instruction`, or let a `judge` write them (docs/guides/edits.md)"
+        )
+    return notes
+
+
+def _show_joins(source: Source, rows: list[Row]) -> list[str]:
+    """Return a note for each of the ``annotations``, with a row that belongs to a sample."""
+    if not source.annotations:
+        return []
+    samples = pa.Table.from_pylist([row["sample"] for row in rows], BARE_SAMPLES)
+    notes = []
+    for join in list_joins(source, list_source(source)):
+        matches = join.match_in_memory([samples]).sort_by("row")
+        if not len(matches):
+            notes.append(f"warning: {join.settings.path} has no row for the first samples")
+            continue
+        [match] = matches[:1].to_pylist()
+        sample = rows[match["row"]]["sample"]
+        key = sample_key(source, join.settings, sample)
+        place = f"{join.tables[match['file']].uri} row {match['line']:,}"
+        values = match["caption"] or match["metadata"] or ""
+        notes.append(
+            f"joined: {place} belongs to {sample['key']} by its {join.settings.by} {key!r}: "
+            f"{values[:MAX_CHARS]!r}"
         )
     return notes
 

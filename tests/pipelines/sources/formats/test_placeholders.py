@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from nextscale.pipelines.sources.formats.metadata import given_choices
+from nextscale.pipelines.sources.formats.metadata import texts_of
 from nextscale.pipelines.sources.formats.placeholders import replace_placeholders
 from nextscale.pipelines.sources.source import Source
 
@@ -56,5 +56,5 @@ def test_all_captions_of_an_image_are_cleaned(put, workspace, index, jpegs):
     source = Source(name="s", kind="folder", path=put({"a.jpg": jpegs[0], "a.json": captions}))
     [row] = index(workspace, source).to_pylist()
     assert row["caption"] == "A cat."
-    choices = given_choices(source.caption_column, [(row["caption"], row["metadata"])])
+    choices = [text for text in texts_of(row) if text["weight"]]
     assert [choice["text"] for choice in choices] == ["A cat.", "A café."]

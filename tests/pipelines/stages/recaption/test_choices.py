@@ -2,6 +2,7 @@
 
 import io
 import json
+import shutil
 from collections import Counter
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from nextscale.pipelines.engine.row_inputs import content_digests
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tests.chat_server import chat_server, completion
 from nextscale.tokenize_offline import codes, text
+from tests.pipelines.projects import command, save_rows, select
+from tests.pipelines.stages.recaption.test_final_captions import JUDGE
 
 TAGS, SHORT, LONG = CAPTIONS = (
     "cat, tabby, green eyes",
@@ -136,7 +139,7 @@ def test_styles_of_a_model_join_the_given_captions():
         assert curate() == {"a.jpg": {TAGS: 0.125, SHORT: 0.125, LONG: 0.75}}
 
 
-def test_repeated_rows_share_a_document_and_are_forgotten_together():
+def test_repeated_rows_share_no_captions_and_are_forgotten_together():
     captions = [*CAPTIONS, "A dog, which a rule rejects.", "Another image of a cat."]
     # Rows 0 to 3 have the same image, and row 4 has another one.
     table = pa.table({"image": [jpeg(1)] * 4 + [jpeg(2)], "caption": captions})
@@ -145,9 +148,9 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
     documents = curate()
     assert documents.pop("train.parquet#4") == {captions[4]: 1}
 
-    # The repeated image has one document, in which the three accepted captions share the weight.
+    # The repeated image has one document, which only has the caption of the kept row.
     [(key, choices)] = documents.items()
-    assert choices == dict.fromkeys(CAPTIONS, 0.333)
+    assert choices == {CAPTIONS[int(key[-1])]: 1}
 
     # Forget a row of the first image other than the row that represents it.
     other_row = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
@@ -214,3 +217,52 @@ def test_empty_choices_do_not_change_the_digests_of_older_files():
         pa.table({"segments": pa.array(segments, old_type)}), ["segments"]
     )
     assert content_digests(rows, rows.column_names) == old_digests
+
+
+def test_each_caption_is_judged_by_its_own_similarity(photos, siglip2):
+    Path("data/cat.png").write_bytes((photos / "chelsea.png").read_bytes())
+    captions = [SHORT, "A red sports car on a motorway.", "A close-up of a cat's face."]
+    Path("data/cat.json").write_text(json.dumps(captions))
+    scores = [{"name": "models", "operators": ["similarity"]}]
+    rule = {"name": "wrong_caption", "keep": "caption_similarity > $caption_threshold"}
+    write_recipe(rules=[rule], scores=scores, encoder={"model": siglip2})
+    assert curate() == {"cat.png": {captions[0]: 0.5, captions[2]: 0.5}}
+
+
+def test_a_score_that_only_the_first_caption_has_leaves_out_the_others():
+    save("a.json", ["Many colours.", "Buy cheap watches."])
+    scores = [{"name": "judge", "operators": [JUDGE]}]
+    write_recipe(rules=[{"name": "fits", "keep": "fit > 0.5"}], scores=scores)
+    assert curate() == {"a.jpg": {"Many colours.": 1}}
+
+
+@pytest.mark.parametrize("own", [SHORT, None])
+def test_with_a_model_no_copy_passes_on_a_caption_that_was_not_judged(own):
+    Path("data/0.jpg").write_bytes(jpeg(0))
+    rows = [{"caption": own, "similarity": 0.3}, {"caption": "Click here.", "similarity": 0.01}]
+    save_rows("data/0.jsonl", [{"image": "0.jpg"} | row for row in rows])
+    similarity = "(metadata->>'similarity')::FLOAT"
+    with chat_server(lambda body: (200, completion(LONG))) as url:
+        model = {"engine": "openai", "base_url": url, "model": "seer"}
+        write_recipe(
+            {"kind": "jsonl"},
+            duplicates={"perceptual": None, "prefer": [similarity]},
+            captions={"keep_given_if": f"{similarity} > 0.1", "operator": model},
+        )
+        assert list(curate().values()) == [{own or LONG: 1}]
+
+
+def test_a_takedown_finds_an_answer_that_no_table_has():
+    save("a.txt", [SHORT])
+    with chat_server(lambda body: (200, completion(LONG))) as url:
+        write_recipe(captions={"operator": {"engine": "openai", "base_url": url, "model": "seer"}})
+        curate()
+    texts = select("SELECT origin, text FROM texts")
+    assert texts == [("generated", LONG), ("given", SHORT)]
+
+    # This is the state of a run that was killed after the model had answered.
+    for table in ("captions", "caption_decisions", "documents"):
+        shutil.rmtree(f"workspace/{table}", ignore_errors=True)
+    command("forget", "cats.yaml", "--where", "caption LIKE '%red sofa%'", "--yes", "--verify")
+    for path in Path("workspace/responses").rglob("*.parquet"):
+        assert not pq.read_metadata(path).num_rows

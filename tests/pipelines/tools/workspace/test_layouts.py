@@ -8,9 +8,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.sources.formats.metadata import given_choices
+from nextscale.pipelines.sources.formats.metadata import texts_of
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
 from nextscale.pipelines.sources.join import annotate_tables
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
@@ -250,7 +251,7 @@ def read_samples(recipe):
     for row in read_media(source, rows).to_pylist():
         if row["error"]:
             continue
-        captions = given_choices(source.caption_column, [(row["caption"], row["metadata"])])
+        captions = [text for text in texts_of(row) if text["weight"]]
         text = " ".join(caption["text"] for caption in captions)
         if source.media == "video":
             files = [Path(row["file"]["root"], row["file"]["uri"]).read_bytes()]
@@ -310,8 +311,18 @@ def test_lists_of_different_lengths_are_not_joined(tmp_path):
     # There are two videos, but three prompts.
     lists = {"videos.txt": "a.mp4\nb.mp4\n", "prompts.txt": f"{CAT}\n{MORE}\n{DOG}\n"}
     recipe, notes = init(tmp_path, "videos", lists | {"a.mp4": "", "b.mp4": ""})
-    assert "videos.txt has 2 lines, but prompts.txt has 3" in notes
-    assert read_samples(recipe) == []
+    assert "prompts.txt has 3 lines, but videos.txt has 2" in notes
+    with pytest.raises(ConfigError, match="give each sample one line in both"):
+        read_samples(recipe)
+
+
+def test_a_table_with_a_row_for_each_caption_is_joined_and_one_match_is_shown(tmp_path):
+    captions = [("a.jpg", CAT), ("a.jpg", MORE), ("b.jpg", DOG)]
+    table = [{"image": name, "caption": caption} for name, caption in captions]
+    images = dict.fromkeys(("all/a.jpg", "all/b.jpg", "all/unlisted.jpg"), "")
+    recipe, notes = init(tmp_path, "images", images | {"t.jsonl": table})
+    assert read_samples(recipe) == [("all/a.jpg", f"{CAT} {MORE}"), ("all/b.jpg", DOG)]
+    assert f"joined: t.jsonl row 1 belongs to all/a.jpg by its name 'a.jpg': {CAT!r}" in notes
 
 
 @pytest.mark.parametrize(("folder", "is_found"), [("images", True), ("private", False)])

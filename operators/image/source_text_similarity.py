@@ -1,0 +1,57 @@
+"""How well each of an image's several captions fits it."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.schema import SOURCE_TEXT_SCORES, SOURCE_TEXTS, column
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.models.image_features import ImageFeatures
+
+
+@dataclass(frozen=True)
+class SourceTextSimilarity:
+    """Write the scores of `CaptionSimilarity` for each entry of ``source_texts``.
+
+    Recipes of images add this operator automatically, so that their rules can judge every caption.
+    The result is null for an image with a single caption, which costs no time.
+    """
+
+    version: ClassVar[int] = 1
+    needs_device: ClassVar[bool] = True
+
+    similarity: CaptionSimilarity  # The operator that scores the image's first caption.
+
+    @property
+    def encoder(self) -> ImageFeatures | None:
+        return self.similarity.encoder
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (*(name for name in self.similarity.reads if name != "caption"), SOURCE_TEXTS)
+
+    @property
+    def writes(self) -> pa.Schema:
+        scores = pa.struct([score.remove_metadata() for score in self.similarity.writes])
+        meaning = "the similarities of all given and joined captions"
+        return pa.schema([column(SOURCE_TEXT_SCORES, pa.list_(scores), "", meaning)])
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        rows = []
+        captions = []
+        for row, texts in enumerate(batch[SOURCE_TEXTS].to_pylist()):
+            used = [text["text"] if text["weight"] else None for text in texts or ()]
+            if any(used[1:]):
+                rows += [row] * len(used)
+                captions += used
+
+        results: list[list[dict[str, float]]] = [[] for _ in range(len(batch))]
+        if rows:
+            pairs = batch.select(list(self.reads)).take(rows)
+            scored = self.similarity(pairs.append_column("caption", pa.array(captions)))
+            scores = scored.select(self.similarity.writes.names).to_pylist()
+            for row, values in zip(rows, scores, strict=True):
+                results[row].append(values)
+        field = self.writes.field(0)
+        return batch.append_column(field, pa.array([row or None for row in results], field.type))
