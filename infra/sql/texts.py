@@ -15,6 +15,7 @@ from nextscale.infra.tables.stored_files import Files
 _IS_COPY = f"engine IN ('given', '{OVERRIDE}') OR style = 'given'"
 # For each kind of table, this is SQL for the main text of a row, and for its origin.
 _MAIN_TEXTS: dict[str, tuple[str, str]] = {
+    Tables.UNJOINED: ("caption", "'given'"),
     Tables.SAMPLES: (f"if({SOURCE_TEXTS} IS NULL, caption, NULL)", "'given'"),
     Tables.OVERRIDES: ("caption", "'corrected'"),
     Tables.INHERITED_CAPTIONS: ("caption", "'inherited'"),
@@ -26,8 +27,8 @@ _LISTS = {
     "variants": "if(item.style = 'given', NULL, 'generated'), NULL",
     "transitions": "'generated', NULL",
 }
-KINDS = tuple(_MAIN_TEXTS)
-"""The kinds of tables that have texts."""
+KINDS = (Tables.SAMPLES, Tables.OVERRIDES, Tables.INHERITED_CAPTIONS, Tables.CAPTIONS)
+"""The kinds of tables that the view reads."""
 
 
 def texts_sql(storage: Storage, records: Iterable[TableRecord]) -> str:
@@ -41,7 +42,7 @@ def texts_sql(storage: Storage, records: Iterable[TableRecord]) -> str:
 
 
 def select_texts(storage: Storage, files: Files) -> str:
-    """Return a query for the texts in files of one of the `KINDS`, or of stored answers.
+    """Return a query for the texts in files of one table, or of stored answers.
 
     Its columns are those of `schema.TEXTS`, and the ``metadata`` of a text that has its own row.
     The ``origin`` is null where the table of captions only repeats a text of an earlier table.

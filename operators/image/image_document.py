@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import CHOICES, CORRECTED, uniform
+from nextscale.infra.schema import CHOICES, CORRECTED, SOURCE_TEXTS, uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.blurred_boxes import read_boxes
@@ -97,15 +97,16 @@ class ImageText:
         columns = list(self.text_columns)
         if self.crop_bars:
             columns.append("crop")
+        if "metadata" in columns:
+            columns.append(SOURCE_TEXTS)
         if self.blur_boxes:
             columns.append("metadata")
         return tuple(dict.fromkeys(columns))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        names = ["sample_id", "task", *self._columns]
-        names += [name for name in (CHOICES, CORRECTED) if name in batch.column_names]
-        distinct_names = list(dict.fromkeys(names))
+        names = dict.fromkeys(["sample_id", "task", *self._columns, CHOICES, CORRECTED])
+        distinct_names = [name for name in names if name in batch.column_names]
 
         rows = zip(batch.select(distinct_names).to_pylist(), batch["bytes"], strict=True)
         build = with_export_check(self, type(self)._document)
@@ -186,13 +187,13 @@ class ImageText:
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
 
-def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
+def _fill(templates: tuple[str, ...], row: Mapping[str, Any]) -> str:
     """Fill templates with a row's values and join them. Templates that lack a value are skipped."""
 
     def value_of(name: str) -> str | None:
-        # A name is a column, or a path into a JSON column such as "metadata.title".
+        # A name is a column, or a path into the metadata, such as "metadata.title".
         column, *path = name.split(".")
-        return text_at(parse_metadata(row[column]), path) if path else row[column]
+        return text_at(_metadata_of_text(row), path) if path else row[column]
 
     parts = []
     for template in templates:
@@ -203,6 +204,15 @@ def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
             if name:
                 parts.append(value_of(name) or "")
     return "".join(parts)
+
+
+def _metadata_of_text(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a sample's metadata, with the fields of the table's row that ``text`` comes from."""
+    fields = dict(parse_metadata(row["metadata"]) or {})
+    for text in row.get(SOURCE_TEXTS) or ():
+        if text["text"] == row.get("text"):
+            fields.update(parse_metadata(text["metadata"]) or {})
+    return fields
 
 
 def _fill_choices(templates: tuple[str, ...], row: Mapping[str, Any]) -> list[Any] | None:

@@ -151,6 +151,13 @@ def duplicates_in(record: TableRecord, expressions: Iterable[str]) -> list[str]:
     return [stored for suffix, stored in stored_names.items() if f"{kind}_{suffix}" in used_names]
 
 
+def select_duplicates(record: TableRecord, alias: str) -> dict[str, str]:
+    """Return SQL for each column that rules get from a table of duplicates with this alias."""
+    values = {"group": f'{alias}."group"', "duplicate": f"NOT {alias}.representative"}
+    values |= {count: f"{alias}.{count}" for count in GROUP_COUNTS}
+    return {f"{parse_table(record.table).group}_{name}": value for name, value in values.items()}
+
+
 def scores_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:
     """Return a query for the samples of these parts, with all columns and the first ``error``."""
     by_source = itertools.groupby(parts, key=lambda part: part.place.source.name)
@@ -190,13 +197,11 @@ def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
 
     for number, record in enumerate(first.duplicates):
         name = f"d{number}"
-        kind = parse_table(record.table).group
         tables += (
             f" LEFT JOIN {_scan_sql(storage, record, dataset_indices)} AS {name} USING (sample_id)"
         )
-        columns.append(f'{name}."group" AS {quote(kind + "_group")}')
-        columns.append(f"NOT {name}.representative AS {quote(kind + '_duplicate')}")
-        columns += [f"{name}.{count} AS {quote(f'{kind}_{count}')}" for count in GROUP_COUNTS]
+        values = select_duplicates(record, name)
+        columns += [f"{value} AS {quote(alias)}" for alias, value in values.items()]
 
     if first.captions is not None:
         tables += (

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DOCUMENTS, sample_id
+from nextscale.infra.schema import DOCUMENTS, SOURCE_TEXTS, sample_id
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
@@ -280,7 +280,8 @@ def build_image_documents(
         operators,
         outputs=("source", *results_of(operators)),
         media=Media(column, "bytes", crop_bars),
-        defaults={"source": name} | ({"text": None} if section.allow_no_text else {}),
+        defaults={"source": name, SOURCE_TEXTS: None}
+        | ({"text": None} if section.allow_no_text else {}),
         consumed=(column,),
         types=pa.schema((text, pa.string()) for text in document.text_columns),
     )

@@ -48,6 +48,7 @@ NOTES = pa.schema(
         ("is_damaged", pa.bool_()),  # Whether this stands for rows that cannot be read.
     ]
 )
+_TEXT_TYPES = (str, list, type(None))
 _ARCHIVE = re.compile(r".*?\.(zip|tar|tgz|tar\.\w+)/", re.IGNORECASE)
 _SUFFIX = re.compile(r"\.\w+(\.(gz|bz2|xz|zst))?$")
 
@@ -162,6 +163,10 @@ def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
     for settings in source.annotations:
         table = find_tables(source, settings, entries)[0]
         options = [] if settings.by == "line" else ["column"]
+        if settings.caption_column and not source.modality.has_captions:
+            raise ValueError(
+                f"a {source.media} has no caption: remove `annotations.caption_column`"
+            )
         if settings.caption_column:
             options.append("caption_column")
         records = list(itertools.islice(_read_records(settings, table), CHECKED_ROWS))
@@ -203,8 +208,11 @@ def _parse_rows(
                 continue
             fields = dict(record.values)
             fields.pop(column, None)
+            name = find_caption(tuple(fields)) if source.modality.has_captions else None
+            if name and not settings.caption_column and not isinstance(fields[name], _TEXT_TYPES):
+                name = None  # Only a column that the recipe names must be a caption.
             try:
-                caption, others = split_caption(find_caption(tuple(fields)), fields)
+                caption, others = split_caption(name, fields)
                 yield key, line, caption, to_json(others), None, False
             except ValueError as error:
                 yield key, line, None, None, storable(f"{table.uri} ({key}): {error}"), False
@@ -299,4 +307,7 @@ def _explain(settings: Annotations, record: Record, line: int, option: str = "co
         return f"{place} is damaged ({record.error['message']})"
     column, _, _ = getattr(settings, option).partition("|")
     names = storable(", ".join(record.values)[:200])
-    return f"{place} has no valid `{column}`: set `{option}` in `annotations` to one of {names}"
+    fix = f"set `{option}` in `annotations` to one of {names}"
+    if table_kind(record.table) in ("list", "csv") and not settings.column_names:
+        fix += f", or set `column_names: [{column}]` if the table has no header"
+    return f"{place} has no valid `{column}`: {fix}"

@@ -41,17 +41,20 @@ _SIDES = pa.schema(
     + [(name, pa.large_string()) for name in ("scope", "key", "sample", "place")]
     + [(name, pa.large_string()) for name in ("caption", "metadata", "problem")]
 )
-# Samples with equal keys of their own are the same file or text, so they may share a row.
+# Samples with equal keys of their own are the same file or text, so they may share a row. So may
+# the turns or clips of one record, unless that row has a caption.
 _FIND_REPEATED_KEY = """
     WITH repeated AS (
         SELECT scope, key FROM sides GROUP BY ALL
         HAVING count(part) > 0 AND count(file) > 0 AND count(*) > 2
     )
-    SELECT key, min(sample) <> max(sample) AS has_several_samples,
-        arg_min(place, sample), arg_max(place, sample), min([file, line]) FILTER (file IS NOT NULL),
-        max([file, line]) FILTER (file IS NOT NULL)
+    SELECT key,
+        min(sample) <> max(sample)
+            AND (min(place) <> max(place) OR count(caption) > 0) AS is_shared,
+        if(min(place) <> max(place), [min(place), max(place)], [min(sample), max(sample)]),
+        [min([file, line]) FILTER (file IS NOT NULL), max([file, line]) FILTER (file IS NOT NULL)]
     FROM sides SEMI JOIN repeated USING (scope, key) GROUP BY scope, key
-    HAVING has_several_samples OR (count(file) > 1 AND NOT $several_captions)
+    HAVING is_shared OR (count(file) > 1 AND NOT ($several_captions AND count(caption) > 0))
     ORDER BY key, scope LIMIT 1
 """
 _MATCH = f"""
@@ -137,17 +140,21 @@ class Join:
         """Yield the rows of a table that have a key, up to its first mistake."""
         table = self.tables[file]
         num_lines = 0
+        unseen = {"key": self.settings.column, "caption": self.settings.caption_column}
         for notes in read_notes(self.source, self.settings, table):
             damage = notes["problem"].filter(notes["is_damaged"])
             if len(damage):
                 yield _mistake(f"{damage[0].as_py()}: repair or remove this table")
                 return
             num_lines = notes["line"][-1].as_py()
+            unseen = {name: unseen[name] for name in unseen if notes[name].null_count == len(notes)}
             keys = notes["key"]
             is_needed = keys.is_valid() if self.wanted is None else pc.is_in(keys, self.wanted)
             side = _with_columns(notes.filter(is_needed), file=file, scope=table.scope)
             yield _in_groups(side, num_groups)
 
+        for column in filter(None, unseen.values() if num_lines else ()):
+            yield _mistake(f"no row of {table.uri} has a `{column}`: correct or remove this table")
         # If parallel lists differ in length, all captions after some line are shifted.
         expected = (
             count_lines(self.source, table.scope) if self.settings.by == "line" else num_lines
@@ -165,19 +172,21 @@ class Join:
                 return _mistake(self._explain_repeat(*repeated))
             return _with_columns(con.sql(_MATCH).to_arrow_table(), step=self.step)
 
-    def _explain_repeat(self, key: str, has_several_samples: bool, *places: Any) -> str:
+    def _explain_repeat(
+        self, key: str, is_shared: bool, samples: list[str], rows: list[list[int]]
+    ) -> str:
         """Return the message for a result of `_FIND_REPEATED_KEY`."""
-        start = f"the {self.settings.by} {key[:100]!r} is not unique"
-        if has_several_samples:
-            fix = "join by a value that only one sample has"
-            if self.source.kind != "folder":
-                fix += f", or give each file its own table, as in `path: '../tables/{SHARD}.csv'`"
-            return f"{start}, because {' and '.join(sorted(places[:2]))} have it: {fix}"
-        first, last = (f"{self.tables[file].uri} row {line:,}" for file, line in places[2:])
-        return (
-            f"{start}, because {first} and {last} have it: remove one, or set "
-            "`several_captions: true` if they are captions of one sample"
-        )
+        places = samples
+        fix = "join by a value that only one sample has, such as its `key`"
+        if not is_shared:
+            places = [f"{self.tables[file].uri} row {line:,}" for file, line in rows]
+            fix = "remove one"
+            if not self.settings.several_captions:
+                fix += ", or set `several_captions: true` if they are captions of one sample"
+        elif self.source.kind != "folder" and not self.tables[0].scope:
+            fix += f", or give each file its own table, as in `path: '../tables/{SHARD}.csv'`"
+        repeat = f"the {self.settings.by} {key[:100]!r} is not unique"
+        return f"{repeat}, because {' and '.join(places)} have it: {fix}"
 
 
 def _with_columns(rows: pa.Table, **constants: Any) -> pa.Table:

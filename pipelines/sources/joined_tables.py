@@ -162,8 +162,8 @@ class JoinedTable(Table):
         return ConfigError(
             f"source `{self.source.name}`: no `{settings.column}` in {settings.path}, such as "
             f"{next(listed, None)!r:.100}, is the {compared} of a sample, such as "
-            f"{next(own, None)!r:.100}: set `by` to path, member, name, stem, key or id, or "
-            "correct `column` or `id_column`"
+            f"{next(own, None)!r:.100}: set `by` to path, member, name, stem, key or id, "
+            "correct `column` or `id_column`, or set `remove_prefix` of the source"
         )
 
     def _read_part(self, storage: Storage, number: int) -> pa.Table:

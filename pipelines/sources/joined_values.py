@@ -15,6 +15,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     fail_if_garbled,
     list_texts,
     make_text,
+    select_captioned,
     texts_of,
     without_use,
 )
@@ -86,9 +87,9 @@ def _group_notes(matches: pa.Table, start: int, stop: int) -> dict[tuple[int, in
 def _add_notes(source: Source, settings: Annotations, sample: Row, notes: list[Note]) -> list[str]:
     """Update a sample with its rows, and return the fields in which it keeps another value."""
     # The first row with a caption describes the sample, and the others only their own caption.
-    captioned = [note for note in notes if note.caption and not note.caption.isspace()]
+    captioned = select_captioned(notes)
     note = (captioned or notes)[0]
-    if note.problem:
+    if note.problem and not source.reference:
         sample["error"] = failure("index", "bad_sidecar", note.problem)
         return []
 
@@ -112,11 +113,10 @@ def _add_captions(
 ) -> dict[str, str]:
     """Give a sample the captions of its rows, and return a field for a caption that is not used."""
     joined = clean_caption(notes[0].caption or "")
-    if not joined:  # It only consists of placeholders.
-        return {}
     joined_texts = [make_text(joined.strip(), "joined")]
     if len(notes) > 1 or notes[0].may_have_list:
-        joined_texts = list_texts(source, settings.caption_column, "joined", notes)
+        own_fields = msgspec.json.decode(sample["metadata"] or "{}")
+        joined_texts = list_texts(source, settings.caption_column, "joined", notes, own_fields)
 
     own_texts = texts_of(sample)
     own = sample["caption"] if own_texts else None

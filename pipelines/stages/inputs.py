@@ -101,7 +101,8 @@ class SampleInput:
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples that pass the gate, without content, in reading order."""
         rows = self._correct_captions(storage, part, read_samples(storage, self.samples, part))
-        rows = rows.filter(pc.invert(is_left_out(rows)))
+        if self.hashes_contents:  # A subset is the gate of the first table of scores.
+            rows = rows.filter(pc.invert(is_left_out(rows)))
         # A row must be recomputed if its path may now resolve to another file.
         rows = _add_to_versions(rows, self._locations_version)
         # Even without a gate, samples that failed in an earlier score table are dropped.

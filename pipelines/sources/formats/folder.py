@@ -30,6 +30,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     combine,
     list_texts,
     read_sidecar,
+    select_captioned,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, zip_problem
@@ -236,7 +237,7 @@ def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
 
 def _join_rows(source: Source, notes: list[Note]) -> Note:
     """Return the first of a file's rows that has a caption, with the captions of all others."""
-    captioned = [note for note in notes if note.caption] or notes[:1]
+    captioned = select_captioned(notes) or notes[:1]
     if len(captioned) == 1:
         return captioned[0]
     texts = list_texts(source, source.caption_column, "given", captioned)

@@ -143,7 +143,19 @@ def without_use(texts: Iterable[Text]) -> list[Text]:
     return [text | {"weight": 0} for text in texts]
 
 
-def list_texts(source: Source, column: str, origin: str, notes: Sequence[Note]) -> list[Text]:
+def select_captioned(notes: Iterable[Note]) -> list[Note]:
+    """Return the rows of a sample that have a caption. Garbled ones come last."""
+    captioned = [note for note in notes if clean_caption(note.caption or "").strip()]
+    return sorted(captioned, key=lambda note: _LOST_CHARACTER in (note.caption or ""))
+
+
+def list_texts(
+    source: Source,
+    column: str,
+    origin: str,
+    notes: Sequence[Note],
+    own_fields: Collection[str] = (),
+) -> list[Text]:
     """Return the distinct captions in the rows that describe one sample.
 
     A caption's weight comes from its field ``weight`` or from the row's list `WEIGHTS`, and is 1 by
@@ -155,14 +167,17 @@ def list_texts(source: Source, column: str, origin: str, notes: Sequence[Note]) 
         column: The name of the caption column, if it is not a usual one.
         origin: Where the rows come from: "given" or "joined".
         notes: The rows. If the metadata of one has a caption list that starts with its caption, the
-            whole list is used. The fields of the first row are the sample's own.
+            whole list is used. The fields of the first row become the sample's.
+        own_fields: The fields that the sample has without these rows.
     """
     texts: dict[str, Text] = {}
     first_fields = json.loads(notes[0].metadata or "{}")
     for number, note in enumerate(notes):
         values = json.loads(note.metadata or "{}") if number else first_fields
         # The nulls hide the first row's values, which do not describe this caption.
-        metadata = to_json(dict.fromkeys(first_fields) | values) if number else None
+        fields = (dict.fromkeys(first_fields) | values).items()
+        patch = {k: value for k, value in fields if value is not None or k not in own_fields}
+        metadata = to_json(patch) if number else None
         items = _find_caption_list(column, note.caption, values)
         if items is None:
             items = [{"text": note.caption, "weight": values.get("weight")}]

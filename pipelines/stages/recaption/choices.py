@@ -25,7 +25,7 @@ from nextscale.infra.sql.queries import connect_in_memory, quote
 from nextscale.infra.sql.texts import metadata_of_text
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
+from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, select_duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -39,7 +39,8 @@ _JUDGE_CAPTIONS = f"""
         SELECT *, unnest({SOURCE_TEXTS}) AS _text, generate_subscripts({SOURCE_TEXTS}, 1) AS _number
         FROM scored
     ), texts AS (
-        SELECT _number, _text.weight AS _weight, {{values}} FROM listed WHERE _text.weight > 0
+        SELECT _number, _text.weight AS _weight, {{values}}
+        FROM listed {{joins}} WHERE _text.weight > 0
     )
     SELECT sample_id, list(struct_pack(text := caption, weight := _weight) ORDER BY _number)
     FROM texts WHERE _number = 1 OR ({{conditions}})
@@ -80,11 +81,15 @@ class GivenChoicesInput(_ChoicesInput):
     text_conditions: tuple[str, ...] = ()  # The validated SQL that each further caption must meet.
     condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in both.
     caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
+    duplicates: tuple[TableRecord, ...] = ()  # The tables of duplicates that the conditions read.
 
     def part(self, number: int) -> InputPart:
         """Return a part's stable name and input versions, which include the conditions."""
         origin, versions = super().part(number)
         versions += (*filter(None, [self.condition]), *self.text_conditions)
+        versions += tuple(
+            table.parts[self.parts[number].index].version for table in self.duplicates
+        )
         return InputPart(origin, (*versions, *self.condition_scores.versions(self.parts[number])))
 
     def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
@@ -114,7 +119,7 @@ class GivenChoicesInput(_ChoicesInput):
         scored = self._add_scores(storage, dataset_part, rows)
 
         # The values of the first caption are replaced. Unknown ones are null, and fail their rule.
-        values = dict.fromkeys(set().union(*map(columns_of, self.text_conditions)), "NULL")
+        values = {}
         for name in scored.column_names:
             values[name.lower()] = "NULL" if name in self.caption_scores else quote(name)
         if SOURCE_TEXT_SCORES in scored.column_names:
@@ -122,12 +127,20 @@ class GivenChoicesInput(_ChoicesInput):
                 values[score.name] = f"{SOURCE_TEXT_SCORES}[_number].{score.name}"
         values |= {"caption": "_text.text", "metadata": metadata_of_text("_text")}
 
+        joins = ""
+        for number, table in enumerate(self.duplicates):
+            joins += f" LEFT JOIN d{number} USING (sample_id)"
+            values |= select_duplicates(table, f"d{number}")
+
         query = _JUDGE_CAPTIONS.format(
+            joins=joins,
             values=", ".join(f"{value} AS {quote(name)}" for name, value in values.items()),
             conditions=" AND ".join(map(value_sql, self.text_conditions)) or "true",
         )
         with connect_in_memory() as con:
             con.register("scored", scored)
+            for number, table in enumerate(self.duplicates):
+                con.register(f"d{number}", storage.read_table(table.path(dataset_part.index)))
             return dict(con.sql(query).fetchall())
 
 

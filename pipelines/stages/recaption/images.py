@@ -14,7 +14,12 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
 from nextscale.operators.operator import Operator, encoders_of
-from nextscale.pipelines.decisions.columns import EMBEDDING, SAMPLE_COLUMNS, rule_columns
+from nextscale.pipelines.decisions.columns import (
+    EMBEDDING,
+    SAMPLE_COLUMNS,
+    duplicates_in,
+    rule_columns,
+)
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import is_transient
@@ -71,6 +76,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     text_columns = {"caption", "metadata", *map(str.lower, caption_scores)}
     text_conditions = conditions_on_texts(recipe.decide.rules, curated.decisions, text_columns)
     text_conditions += (condition,) if condition else ()
+    duplicates = curated.parts[0].duplicates if curated.parts else ()
     kept = GivenChoicesInput(
         parts,
         curated.decisions,
@@ -82,6 +88,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         text_conditions=text_conditions,
         condition_scores=score_columns(recipe, curated, _scores_in(recipe, text_conditions)),
         caption_scores=caption_scores,
+        duplicates=tuple(table for table in duplicates if duplicates_in(table, text_conditions)),
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)
     inherited = () if curated.inherited is None else (curated.inherited,)
@@ -95,7 +102,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         num_parts=len(parts),
         operators=(*probe, *encoders_of([caption, *scorers]), caption, *scorers),
         pool=section.pool,
-        inputs=(*curated.samples, *score_tables, *inherited, curated.decisions),
+        inputs=(*curated.samples, *score_tables, *kept.duplicates, *inherited, curated.decisions),
     )
     return _use_stored_embeddings(recipe, curated, phase, kept)
 

@@ -212,7 +212,8 @@ class Driver:
             source["annotations"].append({"path": "../subset.jsonl", "subset": True} | by_name)
         if settings.joins_captions:
             path = "../published" if settings.publishes_in_delta else "../published.jsonl"
-            source["annotations"].append({"path": path, "caption_column": "new"} | by_name)
+            caption = {} if self.layout.media == "text" else {"caption_column": "new"}
+            source["annotations"].append({"path": path} | caption | by_name)
         sources = [source]
         if self.inputs.references:
             kind = "jsonl" if self.layout.media == "text" else "folder"
@@ -379,7 +380,7 @@ class Driver:
                 groups=groups[id_],
                 role=roles.get(id_),
                 label=labels.get(id_),
-                caption=result["caption"],
+                caption=result["caption"] or fields.get("new", [None])[0],
                 scored_caption=result["scored_caption"],
             )
             samples.append(sample)

@@ -345,6 +345,8 @@ class Model:
             caption = self.inputs.joined_caption(sample.row) or given
             caption = self.corrections.get(sample.id, caption)
             assert_equal(f"caption of {sample.row}", sample.caption, caption)
+            if self.inputs.layout.media == "text":  # Its joined caption is only metadata.
+                continue
             passes_gate = (
                 sample.quality >= self.settings.min_quality or sample.id in self.corrections
             )

@@ -262,7 +262,10 @@ class Replay:
     def forget_caption(self, caption: str, with_copies: bool) -> None:
         """Forget the rows that have ever had a caption, whether given, joined or corrected."""
         if caption in self.driver.scan():
-            where = f"source = 'source' AND '{caption}' IN (caption, metadata->>'note')"
+            texts = "caption"
+            if self.driver.layout.media == "text":
+                texts = "metadata->>'note', metadata->>'$.new[0]'"
+            where = f"source = 'source' AND '{caption}' IN ({texts})"
             self._forget_rows(where, set(self.model.owners_by_caption[caption]), with_copies)
 
     def forget_left_out(self) -> None:

@@ -201,6 +201,7 @@ def test_a_named_caption_wins_and_the_other_stays_available(put, workspace, colu
         (lines({"file_name": "a.jpg"}) + b"\n{oops", {"subset": True}, "row 2 is damaged"),
         (lines({"file_name": "a.jpg"}) + b'\n{"file_name": "b', {}, "row 2 is damaged"),
         (lines(*[{"file_name": "a.jpg"}] * 2), {}, "row 1 and t.jsonl row 2 .*several_captions"),
+        (lines(*[{"file_name": "a.jpg"}] * 2), {"several_captions": True}, "have it: remove one$"),
     ],
 )
 def test_a_join_that_cannot_be_right_stops_the_run(put, workspace, table, settings, message):
@@ -377,11 +378,19 @@ SIMILARITY = "(metadata->>'similarity')::FLOAT"
         {"captions": {"keep_given_if": f"{SIMILARITY} > 0.1"}},
         {"decide": {"rules": [{"name": "best", "top": 1.0, "by": SIMILARITY}]}},
         {"decide": {"rules": [{"name": "junk", "keep": "caption NOT LIKE 'Click%'"}]}},
+        {
+            "duplicates": {},
+            "decide": {
+                "rules": [{"name": "r", "keep": f"{SIMILARITY} > 0.1 AND NOT exact_duplicate"}]
+            },
+        },
     ],
-    ids=["keep_given_if", "top", "keep"],
+    ids=["keep_given_if", "top", "keep", "duplicates"],
 )
 def test_each_of_several_captions_is_judged_with_the_fields_of_its_own_row(sections):
     rows = [
+        {"file_name": "a.png", "new": "<image>"},
+        {"file_name": "a.png", "new": "A garbled patt\ufffdrn."},
         {"file_name": "a.png", "new": "A bright pattern.", "similarity": 0.3},
         {"file_name": "a.png", "new": "Click here to read more", "similarity": 0.01},
         {"file_name": "a.png", "new": "Click here, without a score"},
@@ -485,3 +494,87 @@ def test_a_table_of_licences_computes_no_video_again(tmp_path, monkeypatch, shot
     assert select("SELECT metadata->>'licence' FROM results WHERE status = 'kept'") == ["CC0"]
     computed = f'SELECT "table" FROM runs WHERE started_unix_s > {started_s} AND rows_computed > 0'
     assert set(select(computed)) <= {"samples/clips", "captions/clips"}
+
+
+@pytest.mark.parametrize(
+    "row", [{"name": "b.jpg", "new": "B."}, {"file_name": "b.jpg", "old": "B."}]
+)
+def test_each_table_of_a_folder_needs_the_named_columns(put, workspace, row):
+    tables = {"t/0.jsonl": lines({"file_name": "a.jpg", "new": "A."}), "t/1.jsonl": lines(row)}
+    root = put(tables | {"a.jpg": b"a", "b.jpg": b"b"})
+    with pytest.raises(ConfigError, match=r"no row of 1.jsonl has a `(file_name|new)`"):
+        joined(root, workspace, {"path": "t", "caption_column": "new"})
+
+
+@pytest.mark.parametrize(("media", "value"), [("text", "A caf\ufffd."), ("image", True)])
+def test_a_column_that_is_no_caption_is_metadata(put, workspace, media, value):
+    sample = {"uid": 1} | ({"text": "A text."} if media == "text" else {"image": "a.jpg"})
+    root = put({"s.jsonl": lines(sample), "t.parquet": parquet({"uid": 1, "prompt": value})})
+    samples = joined(root, workspace, {"path": "t.parquet"} | BY_UID, kind="jsonl", media=media)
+    [row] = samples.values()
+    assert (row["error"], json.loads(row["metadata"])["prompt"]) == (None, value)
+
+
+def test_the_turns_of_one_record_share_its_fields_but_no_instruction(put, workspace):
+    record = {"uid": 1, "images": ["0.jpg", "1.jpg", "2.jpg"], "edits": ["Add.", "Remove."]}
+    tables = {"a.csv": b"uid,licence\n1,CC0", "b.csv": b"uid,caption\n1,Add a hat."}
+    root = put(tables | {"edits.jsonl": lines(record)})
+    columns = PairColumns(images=("images",), instruction="edits.{previous}")
+    settings = {"kind": "jsonl", "media": "pair", "columns": columns}
+    turns = joined(root, workspace, {"path": "a.csv"} | BY_UID, **settings).values()
+    assert [json.loads(turn["metadata"])["licence"] for turn in turns] == ["CC0"] * 2
+    with pytest.raises(ConfigError, match="is not unique"):
+        joined(root, workspace, {"path": "b.csv"} | BY_UID, **settings)
+
+
+@pytest.mark.usefixtures("three_photos")
+def test_rules_and_templates_see_the_own_fields_and_those_of_a_captions_row():
+    Path("photos/a.json").write_text('{"licence": "CC0"}')
+    rows = [{"new": f"A pattern that {who} saw.", "who": who} for who in ("Ann", "Bob")]
+    save_rows("t.jsonl", [{"file_name": "a.png", "licence": None} | row for row in rows])
+    recipe = save_joined(
+        {"path": "../t.jsonl", "caption_column": "new", "several_captions": True},
+        decide={"rules": [{"name": "free", "keep": "metadata->>'licence' = 'CC0'"}]},
+        documents={"level": 64, "text": ["{text} By {metadata.who}."]},
+    )
+    command("curate", recipe)
+    texts = select("SELECT unnest(segments[1].choices).text FROM documents")
+    assert texts == [f"A pattern that {who} saw. By {who}." for who in ("Ann", "Bob")]
+
+
+@pytest.mark.usefixtures("three_photos")
+def test_a_takedown_finds_the_texts_that_a_refused_join_has_left_in_the_index():
+    row = {"file_name": "c.png", "licence": "CC0"}
+    save_rows("t.jsonl", [row])
+    recipe = save_joined({"path": "../t.jsonl"})
+    command("curate", recipe)
+    Path("photos/a.txt").write_text("Secret, edited.")
+    save_image("photos/d.png", 0, caption="Secret, added.")
+    save_rows("t.jsonl", [row, row])
+    command("curate", recipe, status=2)
+
+    command("forget", recipe, "--where", "caption LIKE 'Secret%'", "--yes", "--verify")
+    save_rows("t.jsonl", [row])
+    command("curate", recipe)
+    assert select(TEXTS) == ["The pattern b.", "The pattern c."]
+
+
+def test_videos_with_shots_follow_a_subset_and_are_forgotten_by_joined_fields(
+    tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    Path("clips").mkdir()
+    for number in range(3):
+        Path(f"clips/{number}.mp4").write_bytes(create_video(2 * number + 2))
+    licences = {"0.mp4": "CC0", "1.mp4": "private"}
+    save_rows("t.jsonl", [{"file_name": name, "licence": licences[name]} for name in licences])
+    sections = {"media": "video", "scores": [], "clips": {"shots": {"min_clip_s": 0.5}}}
+    sections["frames"] = {"min_frames": 1, "flow": {"method": "dis"}}
+    source = {"annotations": [{"path": "../t.jsonl", "subset": True}]}
+    output = command("curate", save_recipe("clips", source=source, **sections))
+    assert "failed" not in output
+    assert select("SELECT key FROM results WHERE reason = 'not_in_subset'") == ["2.mp4"]
+
+    where = "metadata->>'licence' IS DISTINCT FROM 'CC0'"
+    removal = select_samples(Storage("workspace"), where, [], with_copies=True)
+    assert removal.files == {"clips/1.mp4", "clips/2.mp4"}

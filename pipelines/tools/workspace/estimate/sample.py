@@ -72,6 +72,8 @@ def sample_sources(
     """
     indexed = [_index(source, num_rows, seed, workspace or source.storage) for source in sources]
     total = sum(files.num_rows for files in indexed)
+    if not total and any(joined.subset for source in sources for joined in source.annotations):
+        raise ConfigError(f"none of {num_rows:,} drawn samples is in the `subset`: raise --rows")
     if not total:
         raise ConfigError("the sources contain no samples. Check `path` and `kind`.")
     fraction = min(1.0, num_rows / total)

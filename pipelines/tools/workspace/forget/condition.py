@@ -19,7 +19,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import Files
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.decisions.values import columns_of
-from nextscale.pipelines.tools.workspace.forget.stored import Stored, select_copied_ids
+from nextscale.pipelines.tools.workspace.forget.stored import Stored, list_files, select_copied_ids
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 _COPY_KINDS = frozenset({Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS})
@@ -55,8 +55,11 @@ def _match(stored: Stored, condition: str) -> Matches:
         stored, names, "FROM stored_samples WHERE _is_current", stored.current
     )
     all_samples = "FROM stored_samples UNION ALL BY NAME FROM unknown_samples"
-    answers = own_parquet_files(stored.storage, _ANSWERS) if "caption" in names else []
-    all_files = [*stored.current, *stored.earlier, *([Files(answers, ())] if answers else [])]
+    all_files = [*stored.current, *stored.earlier]
+    if "caption" in names:  # A stopped run may have left texts that no finished table has.
+        all_files += list_files(stored.storage, Tables.UNJOINED)
+        answers = own_parquet_files(stored.storage, _ANSWERS)
+        all_files += [Files(answers, ())] if answers else []
     all_rows = _join_values(stored, names, all_samples, all_files)
 
     matches = stored.select(f"SELECT sample_id FROM ({all_rows}) WHERE {condition}")
@@ -126,7 +129,7 @@ def _with_all_captions(stored: Stored, samples: str, groups: list[Files]) -> str
     selects = [
         texts.select_texts(stored.storage, files)
         for files in groups
-        if parse_table(files.paths[0]).kind in (*texts.KINDS, ANSWERS)
+        if parse_table(files.paths[0]).kind in (*texts.KINDS, Tables.UNJOINED, ANSWERS)
     ]
     if not selects:
         return samples

@@ -71,9 +71,7 @@ def open_stored(storage: Storage, query: str = "", dataset: str = "") -> Iterato
     """
     query = f"samples videos duplicates {query}"
     with catalog.connect(storage, *databases.machine_limits(), query=query, dataset=dataset) as con:
-        files = []
-        for table in catalog.table_paths(storage, _KINDS):
-            files += list_stored_files(storage, table)
+        files = list_files(storage, *_KINDS)
         records = catalog.records(storage, _KINDS, dataset=dataset)
         current, others = split_files(files, _list_paths(records))
         _, earlier = split_files(others, _list_namesake_scores(storage, dataset))
@@ -83,6 +81,12 @@ def open_stored(storage: Storage, query: str = "", dataset: str = "") -> Iterato
         _create_samples_view(stored)
         _create_contents_view(stored, files)
         yield stored
+
+
+def list_files(storage: Storage, *kinds: Tables) -> list[Files]:
+    """Return the files of all tables of these kinds, in all their versions."""
+    tables = catalog.table_paths(storage, set(kinds))
+    return [files for table in tables for files in list_stored_files(storage, table)]
 
 
 def _list_paths(records: Iterable[TableRecord]) -> set[str]:
@@ -117,11 +121,16 @@ def _create_samples_view(stored: Stored) -> None:
         if Tables.SAMPLES.includes(files.paths[0]):
             rows = scan_files(stored.storage, files.paths)
             selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")
-    # If a run has stopped at its joins, new samples are only stored in the index before them.
-    for table in catalog.table_paths(stored.storage, {Tables.UNJOINED}):
-        for files in list_stored_files(stored.storage, table):
-            rows = f"{scan_files(stored.storage, files.paths)} ANTI JOIN samples USING (sample_id)"
-            selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")
+    # If a run has stopped at its joins, new samples are only stored in the index before them. All
+    # others must be judged with their joined fields.
+    joined_ids = [f"SELECT sample_id FROM ({select})" for select in selects]
+    unjoined = list_files(stored.storage, Tables.UNJOINED)
+    for files in list_files(stored.storage, Tables.LINKS, Tables.VIDEOS) if unjoined else ():
+        joined_ids.append(f"SELECT sample_id FROM {scan_files(stored.storage, files.paths)}")
+    for files in unjoined:
+        rows = scan_files(stored.storage, files.paths)
+        rows += f" ANTI JOIN ({' UNION ALL '.join(joined_ids)}) USING (sample_id)"
+        selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")
     stored.con.execute(f"""
         CREATE VIEW stored_samples AS FROM ({" UNION ALL BY NAME ".join(selects)})
         WHERE NOT starts_with(key, {literal(forgotten.TOMBSTONE)})

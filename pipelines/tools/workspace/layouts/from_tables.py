@@ -254,7 +254,11 @@ def join_by_file(survey: Survey, table: TableHead, paths: Sequence[str]) -> Sett
     field, by = max(matches, key=lambda pair: matches[pair])
     if not matches[field, by]:
         return None
-    return describe_join(survey, table, field, by)
+    settings = describe_join(survey, table, field, by)
+    names = [clean_name(name) for name in cells[field]]
+    if text_field(survey, table) and len(set(names)) < len(names):
+        settings["several_captions"] = True
+    return settings
 
 
 def describe_join(survey: Survey, table: TableHead, column: str, by: str) -> Settings:
@@ -262,11 +266,7 @@ def describe_join(survey: Survey, table: TableHead, column: str, by: str) -> Set
     # The rows for a part of a dataset may be in any shard of its table.
     path = shard_pattern(table.uri) if table.is_partial and survey.has_shards(table) else table.uri
     settings: Settings = {"path": path} | table.options | {"by": by, "column": column}
-    caption = text_field(survey, table)
-    keys = [clean_name(key) for key in _strings(table, column)]
-    if caption and len(set(keys)) < len(keys):
-        settings["several_captions"] = True
-    return settings | _caption_settings(survey, table, caption)
+    return settings | _caption_settings(survey, table, text_field(survey, table))
 
 
 def _find_captions(survey: Survey, table: TableHead) -> Iterator[Settings]:

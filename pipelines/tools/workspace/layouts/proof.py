@@ -180,6 +180,8 @@ def _show_joins(source: Source, rows: list[Row]) -> list[str]:
             f"joined: {place} belongs to {sample['key']} by its {join.settings.by} {key!r}: "
             f"{values[:MAX_CHARS]!r}"
         )
+        if join.settings.several_captions:
+            notes.append("further rows with the same key become further captions of that sample")
     return notes
 
 

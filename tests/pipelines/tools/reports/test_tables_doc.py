@@ -68,9 +68,9 @@ def curated(
     assert samples is not None
     for number in range(len(samples.parts)):
         part = curated.storage.read(samples.path(number))
-        for kind in ("videos", "links", "archives"):
+        for kind in ("videos", "links", "archives", "unjoined"):
             curated.storage.write(f"{kind}/some/{samples.parts[number].file}", part)
-    for kind in ("videos", "links", "archives"):
+    for kind in ("videos", "links", "archives", "unjoined"):
         save_record(curated.storage, replace(samples, table=f"{kind}/some"))
     write_downloads(curated.storage, samples)
     write_small_tables(curated.storage)
