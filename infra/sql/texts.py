@@ -35,10 +35,17 @@ def texts_sql(storage: Storage, records: Iterable[TableRecord]) -> str:
     """Return the query of the view, given the records of the tables of all `KINDS`."""
     selects = []
     for record in records:
-        columns = tuple(storage.read_rows(record.path(0), []).column_names)
-        selects.append(select_texts(storage, Files(record.paths(), columns)))
+        selects.append(select_texts(storage, Files(record.paths(), _list_columns(record))))
     rows = "\nUNION ALL\n".join(selects)
     return f"SELECT DISTINCT sample_id, text, origin FROM ({rows}) WHERE origin IS NOT NULL"
+
+
+def _list_columns(record: TableRecord) -> tuple[str, ...]:
+    """Return which of the `_LISTS` a table has, without a request for one of its files."""
+    if Tables.CAPTIONS.includes(record.table):
+        has_clips = any(map(Tables.FRAMES.includes, record.inputs))
+        return ("transitions",) if has_clips else ("variants",)
+    return (SOURCE_TEXTS,) if Tables.SAMPLES.includes(record.table) else ()
 
 
 def select_texts(storage: Storage, files: Files) -> str:

@@ -8,7 +8,7 @@ import duckdb
 from docs.tools.tables_doc import OPERATORS, TABLES, TEXT, needs_parameters
 
 # These views have the columns of another view by construction.
-COPIES = re.compile(r"videos|links|archives|token_noise_variants|scores_\w+")
+COPIES = re.compile(r"videos|links|unjoined|archives|token_noise_variants|scores_\w+")
 
 
 def list_scores() -> set[str]:
