@@ -39,7 +39,7 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.engine.session import start_ray, uses_ray
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.sources.annotations import read_notes
+from nextscale.pipelines.sources.annotations import BATCH_ROWS, read_notes, sample_key
 from nextscale.pipelines.sources.formats.numpy_arrays import arrays_version
 from nextscale.pipelines.sources.join import GROUP_BYTES, Join, empty_match
 from nextscale.pipelines.sources.joined_values import MATCHED, Counts, add_matches
@@ -153,17 +153,24 @@ class JoinedTable(Table):
         return flow.collect(flow.map_groups(partial(self._write_part, storage), all_matches))
 
     def _explain_no_match(self, storage: Storage, join: Join) -> ConfigError:
-        """Return an error with an example of the keys on both sides."""
+        """Return an error with an example of the keys on both sides, and with a key that fits."""
         settings = join.settings
         batches = itertools.islice(read_notes(self.source, settings, join.tables[0]), 1)
-        listed = (key for notes in batches for key in notes["key"].drop_null().to_pylist())
-        own = (key for _, _, key, *_ in join.list_keys(self._read_part(storage, 0)))
+        listed = [key for notes in batches for key in notes["key"].drop_null().to_pylist()]
+        samples = self._read_part(storage, 0)
+        own = (key for _, _, key, *_ in join.list_keys(samples))
+
+        fix = "correct `by`, `column` or `id_column`, or set `remove_prefix` of the source"
+        rows = [row for row in samples[:BATCH_ROWS].to_pylist() if not row["error"]]
+        for by in ("stem", "name", "member", "path"):  # The most specific one wins.
+            keys = {sample_key(self.source, replace(settings, by=by), row) for row in rows}
+            if not keys.isdisjoint(listed):
+                fix = f"set `by: {by}`"
         compared = f"`{settings.id_column}`" if settings.by == "id" else settings.by
         return ConfigError(
             f"source `{self.source.name}`: no `{settings.column}` in {settings.path}, such as "
-            f"{next(listed, None)!r:.100}, is the {compared} of a sample, such as "
-            f"{next(own, None)!r:.100}: set `by` to path, member, name, stem, key or id, "
-            "correct `column` or `id_column`, or set `remove_prefix` of the source"
+            f"{next(iter(listed), None)!r:.100}, is the {compared} of a sample, such as "
+            f"{next(own, None)!r:.100}: {fix}"
         )
 
     def _read_part(self, storage: Storage, number: int) -> pa.Table:

@@ -284,3 +284,36 @@ def test_results_follow_the_joins_of_one_source_although_another_has_not_changed
         ("curate",),
     ]
     replay(History("image_folder", operations), tmp_path)
+
+
+JOINED = [
+    ("add_file", "file-1", 3),
+    *(("publish_caption", f"row-00{number}") for number in (1, 2, 3)),
+    ("change_setting", "joins_captions", True),
+]
+REPEATED_PACKS = [("change_setting", "balance", "target"), ("pack", "outdated=stop")]
+WRONG_TEXTS = {
+    "an id that starts again": History(
+        "text_jsonl", [*JOINED, ("add_row", "file-1", 3, {"name": "row-001"}), ("curate",)]
+    ),
+    "a replaced caption": History(
+        "image_parquet",
+        [*JOINED, ("curate",), ("forget_caption", "A pattern with number 1.", False)],
+    ),
+    "a second caption that fails a rule": History("image_parquet", [*JOINED, *REPEATED_PACKS]),
+    "the caption of a copy": History(
+        "image_parquet",
+        [
+            ("add_file", "file-1", 3),
+            *(("add_row", "file-1", 3, {"content": content}) for content in (2, 4, 6)),
+            *REPEATED_PACKS,
+        ],
+    ),
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", WRONG_TEXTS)
+def test_a_text_only_stays_next_to_its_own_image(name, tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
+    replay(WRONG_TEXTS[name], tmp_path)

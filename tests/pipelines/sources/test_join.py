@@ -198,6 +198,7 @@ def test_a_named_caption_wins_and_the_other_stays_available(put, workspace, colu
     ("table", "settings", "message"),
     [
         (lines({"file_name": "b.jpg"}), {}, "'b.jpg', is the path of a sample, such as 'a.jpg'"),
+        (lines({"file_name": "a"}), {}, "set `by: stem`$"),
         (lines({"file_name": "a.jpg"}) + b"\n{oops", {"subset": True}, "row 2 is damaged"),
         (lines({"file_name": "a.jpg"}) + b'\n{"file_name": "b', {}, "row 2 is damaged"),
         (lines(*[{"file_name": "a.jpg"}] * 2), {}, "row 1 and t.jsonl row 2 .*several_captions"),
