@@ -43,7 +43,7 @@ FINISHED_CONTENTS = range(5000, 5008, 2)
 MIXTURE = "mixture"
 PACKS = f"{DATASET}-{media.LEVEL}"
 STAGES = ("pretraining", "fine_tuning")
-NOTHING_TO_WRITE = ("no documents", "selects none", "no copy of any")
+NOTHING_TO_WRITE = ("no documents", "no document for training", "selects none", "no copy of any")
 NOT_UNIQUE = "is not unique"
 REFERENCE = "reference"
 
