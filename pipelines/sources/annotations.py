@@ -16,7 +16,7 @@ import msgspec
 import pyarrow as pa
 
 from nextscale.pipelines.sources.fields import find_value
-from nextscale.pipelines.sources.file_paths import clean_name, file_name
+from nextscale.pipelines.sources.file_paths import file_name, without_prefix
 from nextscale.pipelines.sources.formats import numpy_arrays
 from nextscale.pipelines.sources.formats.file_types import split_name, table_kind, table_suffix
 from nextscale.pipelines.sources.formats.metadata import caption_column, split_caption, to_json
@@ -70,13 +70,11 @@ def find_tables(
     ``entries`` are the source's own files, of which each may have its own table.
     """
     reader = _reader(source, settings, source.storage.root)
-    shards = list(dict.fromkeys(entry.uri for entry in entries))
     if settings.by == "line" and source.kind not in ("list", "csv", "parquet"):
         raise ValueError(f"kind `{source.kind}` has no numbered lines: join by path or id")
-    if SHARD in settings.path:
-        return _find_own_tables(source, settings, reader, shards)
-    if settings.by == "line":
-        if len(shards) > 1 or not _is_table(settings.path):
+    if SHARD in settings.path or settings.by == "line":
+        shards = list(dict.fromkeys(entry.uri for entry in entries))
+        if SHARD not in settings.path and (len(shards) > 1 or not _is_table(settings.path)):
             raise ValueError(
                 f"the lines of {settings.path} only fit one table: name one file here and in "
                 f"`tables`, or write {SHARD} for the name of each table"
@@ -286,9 +284,7 @@ def _number_lines(uri: str, records: Iterable[Record]) -> Iterator[tuple[int, Re
 
 def normalize_name(source: Source, name: str) -> str:
     """Return the form in which names are compared. macOS, for example, decomposes accents."""
-    name = clean_name(name)
-    if source.remove_prefix and name.startswith(source.remove_prefix):
-        name = name.removeprefix(source.remove_prefix).lstrip("/")
+    name = without_prefix(source, name)
     if source.kind == "webdataset":  # The key of a sample in a tar has no extension.
         stem, suffix = split_name(name)
         name = stem if suffix in source.modality.suffixes else name

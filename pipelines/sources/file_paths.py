@@ -31,16 +31,21 @@ def clean_name(name: str) -> str:
     return _CAPTION_NUMBER.sub(r"\1", name.replace("\\", "/").removeprefix("./"))
 
 
+def without_prefix(source: Source, name: str) -> str:
+    """Return `clean_name` of a table's path, without the source's ``remove_prefix``."""
+    name = clean_name(name)
+    prefix = clean_name(source.remove_prefix)
+    if prefix and name.startswith(prefix):
+        return name.removeprefix(prefix).lstrip("/")
+    return name
+
+
 def candidate_paths(source: Source, table_folder: str, name: str) -> list[str]:
     """Return the paths that a name in a table may mean, in order. The last one is the default.
 
     All relative names of a table have the same number of candidates.
     """
-    name = clean_name(name)
-    prefix = clean_name(source.remove_prefix)
-    if prefix and name.startswith(prefix):
-        name = name.removeprefix(prefix).lstrip("/")
-    name += source.add_suffix
+    name = without_prefix(source, name) + source.add_suffix
     if "://" in name or name.startswith("/"):
         return [name]
 
@@ -80,8 +85,6 @@ class FileFinder:
 
     def find(self, table: str, name: str) -> str:
         """Return the path of the file that a table names, relative to the source if possible."""
-        if "://" in name and not self.source.remove_prefix:  # A crawl has billions of these.
-            return name + self.source.add_suffix
         paths = candidate_paths(self.source, posixpath.dirname(table), name)
         if len(paths) == 1:
             return paths[0]

@@ -32,7 +32,6 @@ from nextscale.pipelines.engine.row_inputs import (
     part_version,
     path_of,
     read_row_inputs,
-    row_versions,
     with_operators,
     write_row_inputs,
 )
@@ -183,10 +182,10 @@ class JoinedTable(Table):
         data = encode_part(samples, SAMPLES, "sample_id")
 
         # With these digests, `row_versions` are those of the index, so no video looks changed.
-        versions = row_versions(storage, self.index, number).to_numpy()
-        inputs = read_row_inputs(storage, self.index.path(number)).drop_columns(CONTENT_DIGEST)
+        inputs = read_row_inputs(storage, self.index.path(number))
+        versions = with_operators(inputs[CONTENT_DIGEST].to_numpy(), self.index.row_spec)
         digests = pa.array(with_operators(versions, self.row_spec))
-        inputs = inputs.append_column(CONTENT_DIGEST, digests)
+        inputs = inputs.drop_columns(CONTENT_DIGEST).append_column(CONTENT_DIGEST, digests)
 
         version = part_version(content_digest(data), inputs)
         origin = self.index.parts[number].origin
