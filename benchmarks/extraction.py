@@ -70,7 +70,7 @@ def measure(operator: ExtractCodes, documents: pa.Table, size: int) -> dict[str,
 
     with (
         patch.object(Tokenizer, "encode", timed("encoder", Tokenizer.encode)),
-        patch.object(codes, "encode", timed("quantizer", codes.encode)),
+        patch.object(codes, "quantize", timed("quantizer", codes.quantize)),
         patch.object(codes, "read_stored", timed("decoding", codes.read_stored)),
     ):
         start = process_time()

@@ -149,7 +149,7 @@ class Replicate:
         tiny = io.BytesIO()
         Image.new("RGB", (2, 2)).save(tiny, "PNG")
         small = {"image": tiny.getvalue()}
-        small |= {} if self.with_codes else {"input_codes": [], "target_codes": []}
+        small |= {} if self.with_codes else {"input_xor": [], "target_codes": []}
         segments = [
             [{k: v and small.get(k, v) for k, v in segment.items()} for segment in document]
             for document in rows["segments"].to_pylist()

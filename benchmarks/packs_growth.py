@@ -58,7 +58,7 @@ def template(with_codes: bool) -> pa.Table:
     for length in rng.integers(5, 200, TOKEN_ROWS):
         ids, codes = rng.integers(0, 5000, length), rng.integers(0, 16_384, SCHEDULE.num_codes)
         image = {"kind": "image", "role": "target", "loss": True, "schedule": str(SCHEDULE)}
-        image |= dict.fromkeys(("input_codes", "target_codes"), codes if with_codes else [])
+        image |= dict.fromkeys(("input_xor", "target_codes"), codes if with_codes else [])
         segments = [{"kind": "text", "loss": True, "text_ids": ids}, image]
         counts = count([Text(ids), Image(SCHEDULE, codes, codes)])._asdict()
         rows.append({"task": "t2i", "source": "web", "segments": segments, **counts})

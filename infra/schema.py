@@ -577,8 +577,8 @@ TOKEN_SEGMENT = pa.struct(
         ("loss", pa.bool_()),
         ("text_ids", pa.list_(pa.int32())),
         ("schedule", pa.string()),
-        # Parquet's dictionary encoding makes uint64 as small as uint16.
-        ("input_codes", pa.list_(pa.uint64())),
+        # The inputs mostly equal the targets, so their differences compress well.
+        ("input_xor", pa.list_(pa.uint64())),
         ("target_codes", pa.list_(pa.uint64())),
         ("sampled", pa.list_(pa.int32())),
         ("flipped", pa.list_(pa.int32())),
@@ -610,7 +610,8 @@ TOKENS = make_schema(
         pa.list_(TOKEN_SEGMENT),
         "",
         "The tokenized segments. A text has `text_ids`. An image has a `schedule` (its grids, "
-        "as in `1x1 2x2 3x4`) and the codes of all scales. For each scale, `sampled` counts "
+        "as in `1x1 2x2 3x4`) and the `target_codes` of all scales. An input code is the XOR of "
+        "its target and `input_xor`. For each scale, `sampled` counts "
         "the tokens whose input code was sampled, and `flipped` counts how many of these "
         "codes changed. With several captions, `choices` contains the ids and weight of each, "
         "while `text_ids` and the document's counts refer to the longest caption.",

@@ -145,9 +145,7 @@ def documents_from_tokens(tokens: pa.Table, repeats: Sequence[int] | None = None
     # Each column has the segments of all documents, and `offsets` below divides them by document.
     # Arrow's `flatten` is used because, unlike `field`, it respects the offset of a sliced array.
     columns = dict(zip(names, segments.values.flatten(), strict=True))
-    lists = {
-        name: _split_rows(columns[name]) for name in ("text_ids", "input_codes", "target_codes")
-    }
+    lists = {name: _split_rows(columns[name]) for name in ("text_ids", "input_xor", "target_codes")}
     scalars = {name: columns[name].to_pylist() for name in ("kind", "role", "loss", "schedule")}
 
     def create_segment(i: int) -> Segment:
@@ -155,7 +153,7 @@ def documents_from_tokens(tokens: pa.Table, repeats: Sequence[int] | None = None
             return Text(lists["text_ids"][i].astype(np.int32), scalars["loss"][i])
         return Image(
             parse_schedule(scalars["schedule"][i]),
-            lists["input_codes"][i],
+            lists["target_codes"][i] ^ lists["input_xor"][i],
             lists["target_codes"][i],
             scalars["role"][i],
             scalars["loss"][i],

@@ -21,7 +21,7 @@ from nextscale.infra.image.pixels import encode_jpeg, images_of, resize_crop
 from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.paper_schedules import nearest_row
+from nextscale.infra.sequence.paper_schedules import PAPER, nearest_row
 from nextscale.infra.training.distributed import Ranks
 from nextscale.lab.sampling.sampler import Sampling, sample_images, sample_texts
 from nextscale.operators.image.aesthetics import Aesthetics
@@ -39,6 +39,7 @@ from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.log import StepTotals
@@ -50,6 +51,7 @@ from tests.lab.sampling.test_sampler_work import PROMPTS, make_model
 from tests.null_gpu.launch import CURRENT_CARD
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
+from tests.tokenize_offline.tiny_latent import TinyLatent
 from tests.trainer.conftest import log_of, run_config  # noqa: F401
 
 IS_REAL = torch.cuda.is_available()
@@ -236,6 +238,40 @@ def test_the_precision_of_the_tokenizer_keeps_its_quality(batch, precision):
 
     cpu, gpu = on_both(error)
     assert gpu == pytest.approx(cpu, rel=0.12)  # 12% of the squared error are 0.5 dB of PSNR.
+
+
+@needs_values
+@pytest.mark.parametrize("tokenizer", [Nextscale(), TinyLatent()], ids=["bundled", "latent"])
+def test_the_codes_of_an_image_do_not_depend_on_the_other_images_of_its_call(batch, tokenizer):
+    schedules = [nearest_row(*ratio).at(64) for ratio in ((1, 1), (2, 3), (3, 2))]
+    rows = []
+    for number in range(24):  # Each aspect ratio fills one piece of the quantizer, and a second.
+        rgb = images_of(batch)[number % 2][number:]
+        file = encode_jpeg(resize_crop(rgb, *PAPER.image_size(schedules[number % 3]))[0])
+        segments = [{"kind": "image", "image": file, "role": "target"}]
+        rows.append({"doc_id": str(number), "segments": segments})
+    documents = pa.Table.from_pylist(rows, DOCUMENTS)
+
+    def compare(device):
+        operator = ExtractCodes(level=64, tokenizer=tokenizer, device=device, batch_rows=2)
+        together = operator(documents)["segments"].to_pylist()
+        for order in ([23], [22, 4, 0], list(reversed(range(12)))):
+            others = operator(documents.take(order))["segments"].to_pylist()
+            assert others == [together[number] for number in order]
+
+    on_both(compare)
+
+
+def test_the_optical_flow_of_a_pair_does_not_depend_on_its_batch(batch):
+    image = images_of(batch)[0]
+    pairs = [(image[:200, :200], image[:200, shift : 200 + shift]) for shift in (2, 4, 6)]
+
+    def compute(device):
+        flow = Flow(short_side=128, updates=1, batch_pairs=2, device=device)
+        return flow.flow(pairs)[1], flow.flow(pairs[1:2])[0]
+
+    for together, alone in on_both(compute):
+        np.testing.assert_array_equal(together, alone)
 
 
 @pytest.fixture(params=[("shared", "previous_scale"), ("codebook", "accumulated")])

@@ -1,4 +1,4 @@
-"""Encode images to codes and decode codes to images. The images of a call share one schedule.
+"""Encode images to codes and decode codes to images.
 
 The encoder runs on batches of a fixed size, padded with zeros. The features and the codes of an
 image then do not depend on the other images of its batch. The batch size may depend on the device
@@ -6,8 +6,10 @@ and the settings, but never on the images. Another device, batch size or precisi
 last digits of the features, and with them some codes.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain, islice
 
 import numpy as np
 import torch
@@ -21,13 +23,21 @@ from nextscale.infra.networks.codebook import exact_float32
 from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.networks.memory import max_batch_rows, to_device
 from nextscale.infra.sequence.schedules import Schedule, Schedules
+from nextscale.infra.sequence.segments import Codes
 from nextscale.infra.tables.accounting import record_padding
-from nextscale.tokenize_offline.correction import Correction, Encoded, encode
+from nextscale.tokenize_offline.correction import (
+    Batch,
+    Correction,
+    Encoded,
+    draw_noise,
+    encode_batches,
+)
 from nextscale.tokenize_offline.protocol import Network
 
 _MAX_DECODED_CELLS = 2048  # A GPU decodes this many grid cells at once: 8 images at level 256.
 _QUANTIZED_IMAGES_ON_CPU = 16
-_QUANTIZED_BATCHES_ON_GPU = 4
+# Larger pieces need fewer operations, and more padding. Either costs little next to the encoder.
+_QUANTIZED_BATCHES_ON_GPU = 3
 
 
 def extract(
@@ -37,10 +47,9 @@ def extract(
     schedule: Schedule,
     correction: Correction,
     batch_rows: int = 1,
-    rates: Sequence[float] | None = None,
     precision: str = "auto",
 ) -> Encoded:
-    """Encode images to multi-scale codes, with the noise of self-correction.
+    """Encode images of one schedule to multi-scale codes, with the noise of self-correction.
 
     Args:
         network: The loaded visual tokenizer.
@@ -49,7 +58,6 @@ def extract(
         schedule: The grids of all scales, with N cells in total.
         correction: The settings of the noise.
         batch_rows: Images per forward pass of the encoder. The last batch is padded.
-        rates: One noise rate per image, which replaces ``correction.rate``.
         precision: "fp32", "bf16" or "auto" for the encoder. The quantizer always uses float32.
 
     Returns:
@@ -59,10 +67,12 @@ def extract(
     Raises:
         ValueError: If the encoder's output does not match the last grid of the schedule.
     """
-    if rates is None:
-        rates = [correction.rate] * len(images)
+    codebook = network.codebook if network.codebook.bitwise else None
+    noises = [draw_noise(id_, schedule, correction, codebook) for id_ in sample_ids]
     features = encode_features(network, images, schedule, batch_rows, precision)
-    return quantize(network, features, sample_ids, schedule, correction, batch_rows, rates)
+    batch = Batch(features, schedule, np.stack([noise.draws for noise in noises]))
+    [codes] = quantize(network, [batch], correction, batch_rows)
+    return Encoded(*codes, np.stack([noise.sampled for noise in noises]))
 
 
 @torch.inference_mode()
@@ -99,40 +109,43 @@ def read_features(stored: Sequence[bytes], schedule: Schedule, device: torch.dev
 
 @torch.inference_mode()
 def quantize(
-    network: Network,
-    features: Tensor,
-    sample_ids: Sequence[str],
-    schedule: Schedule,
-    correction: Correction,
-    batch_rows: int,
-    rates: Sequence[float],
-) -> Encoded:
-    """Convert features [B, D, h, w] to noisy codes. This is the second step of `extract`."""
-    num_images = len(features)
-    batch_rows = min(batch_rows, max_batch_rows())
-    grids = schedule.grids
+    network: Network, batches: Sequence[Batch], correction: Correction, batch_rows: int
+) -> list[tuple[Codes, Codes]]:
+    """Return the input and target codes [B, N] of each batch, which may have any size and schedule.
 
-    # The quantizer launches thousands of small operations per call, so each call gets a group of
-    # several batches. On a GPU, the group size affects the results, so the last group is padded.
-    if features.is_cpu:
-        group_rows = _QUANTIZED_IMAGES_ON_CPU
-        num_blank_features = 0
-    else:
-        group_rows = _QUANTIZED_BATCHES_ON_GPU * batch_rows
-        num_blank_features = ceil_div(num_images, group_rows) * group_rows - num_images
-    features = torch.cat([features, features.new_zeros(num_blank_features, *features.shape[1:])])
-    padded_ids = list(sample_ids) + [""] * num_blank_features
-    padded_rates = list(rates) + [0.0] * num_blank_features
+    This is the second step of `extract`. ``batch_rows`` is the batch size of the encoder.
+    """
+    pieces_by_batch = [_to_fixed_size(batch, batch_rows) for batch in batches]
+    pieces_by_depth: dict[int, list[Batch]] = defaultdict(list)
+    for piece in chain.from_iterable(pieces_by_batch):
+        pieces_by_depth[piece.schedule.num_scales].append(piece)
+    codes_by_depth = {
+        num_scales: iter(encode_batches(network, pieces, correction))
+        for num_scales, pieces in pieces_by_depth.items()
+    }
 
-    groups = [
-        encode(network, features[rows], grids, padded_ids[rows], correction, padded_rates[rows])
-        for rows in _batch_slices(len(features), group_rows)
-    ]
-    return Encoded(
-        input_codes=np.concatenate([group.input_codes for group in groups])[:num_images],
-        target_codes=np.concatenate([group.target_codes for group in groups])[:num_images],
-        sampled=np.concatenate([group.sampled for group in groups])[:num_images],
-    )
+    results = []
+    for batch, pieces in zip(batches, pieces_by_batch, strict=True):
+        codes = islice(codes_by_depth[batch.schedule.num_scales], len(pieces))
+        inputs, targets = map(np.concatenate, zip(*codes, strict=True))
+        results.append((inputs[: len(batch.draws)], targets[: len(batch.draws)]))
+    return results
+
+
+def _to_fixed_size(batch: Batch, batch_rows: int) -> list[Batch]:
+    """Divide a batch into pieces for the quantizer. On a GPU, the last piece is padded.
+
+    A GPU resizes a piece with one matrix product, whose rounding depends on its shape.
+    """
+    features, schedule, draws = batch
+    num_rows = _QUANTIZED_IMAGES_ON_CPU
+    if not features.is_cpu:
+        num_rows = _QUANTIZED_BATCHES_ON_GPU * min(batch_rows, max_batch_rows())
+        num_blank = -len(features) % num_rows
+        features = torch.cat([features, features.new_zeros(num_blank, *features.shape[1:])])
+        draws = np.pad(draws, ((0, num_blank), (0, 0)))
+    pieces = _batch_slices(len(draws), num_rows)
+    return [Batch(features[rows], schedule, draws[rows]) for rows in pieces]
 
 
 @torch.inference_mode()

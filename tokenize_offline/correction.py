@@ -10,12 +10,14 @@ A bitwise tokenizer flips random bits of a sampled code instead. The fraction of
 drawn for each scale, as in Infinity (arXiv:2412.04431, section 3.4), which samples every token
 (rate 1). A codebook may reduce this fraction for its more significant bits.
 
-The noise of an image depends on its id and the seed only, not on its batch or worker.
+The noise of an image depends on its id and the seed only, not on its batch or worker. A CPU draws
+it in advance (`draw_noise`), so that a GPU only has to run `encode_batches`.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,12 +25,13 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.memory import to_device
 from nextscale.infra.schema import digest
-from nextscale.infra.sequence.schedules import Grid
+from nextscale.infra.sequence.schedules import Grid, Schedule
 from nextscale.infra.sequence.segments import Codes
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from nextscale.infra.networks.codebook import Codebook
     from nextscale.tokenize_offline.protocol import Network, SearchingNetwork
 
 
@@ -63,64 +66,109 @@ class Encoded:
     sampled: NDArray[np.bool_]  # Whether the input code was sampled, even if it equals the target.
 
 
+class Noise(NamedTuple):
+    """The random choices for the N tokens of an image."""
+
+    sampled: NDArray[np.bool_]  # Whether each token's input code is sampled, [N].
+    # For bitwise codes, the bits to flip as an int64 for each token [N]. Otherwise, the uniform
+    # number that picks each token's candidate. Both are 0 for a token that is not sampled.
+    draws: NDArray[Any]
+
+
+class Batch(NamedTuple):
+    """B images of one schedule."""
+
+    features: "Tensor"  # The encoder's output [B, D, H, W].
+    schedule: Schedule
+    draws: NDArray[Any]  # The `Noise.draws` of each image, [B, N].
+
+
+def encode_batches(
+    network: "Network", batches: Sequence[Batch], correction: Correction
+) -> list[tuple[Codes, Codes]]:
+    """Quantize features scale by scale, with noisy input codes that later targets correct.
+
+    The batches may have different aspect ratios, but need the same number of scales. The host
+    waits for the device once. Returns the input and the target codes [B, N] of each batch.
+    """
+    import torch
+
+    from nextscale.infra.networks.codebook import exact_float32
+
+    codebook = network.codebook
+    num_scales = batches[0].schedule.num_scales
+    residuals = [batch.features.float() for batch in batches]
+    draws = [_upload_by_scale(batch, codebook) for batch in batches]
+    # Without any noise, only the nearest code is needed.
+    top_k = min(correction.top_k, len(codebook.vectors))
+    num_candidates = [top_k if batch.draws.any() else 1 for batch in batches]
+    inputs: list[list[Tensor]] = [[] for _ in batches]
+    targets: list[list[Tensor]] = [[] for _ in batches]
+
+    with torch.no_grad(), exact_float32(codebook.device):
+        for scale in range(num_scales):
+            cells = [
+                codebook.downsample(residual, batch.schedule.grids[scale])
+                for residual, batch in zip(residuals, batches, strict=True)
+            ]
+            nearest = codebook.nearest_codes(cells, scale, num_scales) if codebook.bitwise else []
+            for i, batch in enumerate(batches):
+                if codebook.bitwise:
+                    target = nearest[i]
+                    noisy = target ^ draws[i][scale]
+                else:
+                    search = cast("SearchingNetwork", network).nearest
+                    index, distance = search(cells[i], scale, num_candidates[i])
+                    target = index[..., 0]
+                    noisy = _sample_codes(index, distance, draws[i][scale], correction)
+                inputs[i].append(noisy)
+                targets[i].append(target)
+                if scale + 1 < num_scales:
+                    grids = batch.schedule.grids
+                    residuals[i] = residuals[i] - codebook.upsample(noisy, scale, grids)
+    return _download(inputs, targets)
+
+
 def encode(
     network: "Network",
     features: "Tensor",
     grids: Sequence[Grid],
     sample_ids: Sequence[str],
     correction: Correction,
-    rates: Sequence[float] | None = None,
 ) -> Encoded:
-    """Quantize features scale by scale, with noisy input codes that later targets correct.
+    """Draw the noise for one batch of features [B, D, H, W], and quantize them.
 
-    Args:
-        network: The tokenizer, which provides the codebook and the search for nearest codes.
-        features: The encoder's output [B, D, H, W].
-        grids: Height and width of each scale, ending with (H, W).
-        sample_ids: One id per image, which seeds its noise.
-        correction: The settings of the noise.
-        rates: One rate per image, which replaces ``correction.rate``. With rate 0, both inputs and
-            targets equal the encoding without noise.
+    ``grids`` end with (H, W), and each of the ``sample_ids`` seeds the noise of one image.
     """
-    import torch
-
-    rates = [correction.rate] * len(sample_ids) if rates is None else rates
-    codebook = network.codebook
-    scale_ends = np.cumsum([height * width for height, width in grids])
-
-    # Row 0 of the noise decides whether a token is sampled, and row 1 picks one of its candidates.
-    # For bitwise codes, row 1 sets the fraction of flipped bits, and one row per bit follows.
-    num_noise_rows = 2 + len(codebook.vectors) if codebook.bitwise else 2
-    noise = np.stack(
-        [uniforms(id_, correction, int(scale_ends[-1]), num_noise_rows) for id_ in sample_ids]
+    schedule = Schedule(tuple(grids))
+    codebook = network.codebook if network.codebook.bitwise else None
+    sampled, draws = zip(
+        *(draw_noise(id_, schedule, correction, codebook) for id_ in sample_ids), strict=True
     )
-    sampled = noise[:, 0] < np.array(rates)[:, None]
-    inputs: list[Tensor] = []
-    targets: list[Tensor] = []
+    [codes] = encode_batches(network, [Batch(features, schedule, np.stack(draws))], correction)
+    return Encoded(*codes, np.stack(sampled))
 
-    def choose(scale: int, rows: "Tensor") -> "Tensor":
-        """Append the codes for residuals [B, n, D] to both lists, and return the noisy codes."""
-        tokens = slice(scale_ends[scale] - rows.shape[1], scale_ends[scale])
-        is_sampled = sampled[:, tokens]
-        scale_noise = noise[:, 1:, tokens]
-        if codebook.bitwise:
-            bits = codebook.nearest_bits(rows, scale, grids)
-            factors = codebook.flip_factors(scale, grids)
-            noisy, target = _flip_bits(bits, factors, is_sampled, scale_noise, correction)
-        else:
-            # Without any noise, only the nearest code is needed.
-            k = min(correction.top_k, len(codebook.vectors)) if max(rates) > 0 else 1
-            index, distance = cast("SearchingNetwork", network).nearest(rows, scale, k)
-            noisy, target = _sample_codes(index, distance, is_sampled, scale_noise, correction)
-        inputs.append(noisy)
-        targets.append(target)
-        return noisy
 
-    # This calls `choose` once per scale, which fills `inputs` and `targets`.
-    codebook.subtract_codes(features, grids, choose)
-    stacked = torch.stack([torch.cat(inputs, dim=1), torch.cat(targets, dim=1)])
-    input_codes, target_codes = stacked.cpu().numpy()
-    return Encoded(input_codes, target_codes, sampled)
+def draw_noise(
+    sample_id: str, schedule: Schedule, correction: Correction, bitwise_codebook: "Codebook | None"
+) -> Noise:
+    """Return the noise of one image. With the rate 0, its inputs and targets are equal.
+
+    ``bitwise_codebook`` is None unless the tokenizer is bitwise.
+    """
+    if bitwise_codebook is None:
+        sampling, choices = uniforms(sample_id, correction, schedule.num_codes)
+        sampled = sampling < correction.rate
+        return Noise(sampled, choices * sampled)  # The number 0 selects the nearest code.
+
+    # The second row has the strength of each scale at its first token. One row per bit follows.
+    factors, scale_starts = _flip_factors_by_token(bitwise_codebook, schedule)
+    numbers = uniforms(sample_id, correction, schedule.num_codes, 2 + len(factors))
+    sampled = numbers[0] < correction.rate
+    flip_probability = correction.max_flipped * numbers[1, scale_starts] * factors
+    is_flipped = (numbers[2:] < flip_probability) & sampled
+    bit_values = 1 << np.arange(len(factors), dtype=np.int64)[::-1]
+    return Noise(sampled, bit_values @ is_flipped)
 
 
 def uniforms(
@@ -141,55 +189,49 @@ def uniforms(
     return (raw >> np.uint64(11)).astype(np.float64).reshape(num_rows, count) * 2.0**-53
 
 
+@lru_cache(maxsize=256)
+def _flip_factors_by_token(
+    codebook: "Codebook", schedule: Schedule
+) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
+    """Return `Codebook.flip_factors` [bits, N], and the first token of each token's scale [N]."""
+    grids = schedule.grids
+    factors = np.stack([codebook.flip_factors(scale, grids) for scale in range(len(grids))], axis=1)
+    sizes = [height * width for height, width in grids]
+    return factors.repeat(sizes, axis=1), np.repeat([0, *schedule.code_ends[:-1]], sizes)
+
+
 def _sample_codes(
-    index: "Tensor",
-    distance: "Tensor",
-    sampled: NDArray[np.bool_],
-    noise: NDArray[np.float64],
-    correction: Correction,
-) -> tuple["Tensor", "Tensor"]:
-    """Return noisy input codes and nearest target codes for one scale, [B, n] each.
+    index: "Tensor", distance: "Tensor", uniform: "Tensor", correction: Correction
+) -> "Tensor":
+    """Draw each token's code [B, n] from softmax(-distance / temperature).
 
-    ``index`` and ``distance`` [B, n, k] list each token's candidate codes, nearest first. Where
-    ``sampled`` [B, n] is true, the uniform ``noise`` [B, 1, n] draws the input code from
-    softmax(-distance / temperature), by inverting the cumulative distribution.
+    ``index`` and ``distance`` [B, n, k] list the candidate codes, nearest first. The numbers
+    ``uniform`` [B, n] choose among them by inverting the cumulative distribution.
     """
-    import torch
-
-    # This stays on the device, so that the host does not wait for it at each scale.
     distances = distance.double()
     logits = (distances[..., :1] - distances) / correction.temperature
     cumulative = logits.exp().cumsum(dim=-1)
-
-    # Tokens that are not sampled get the random number 0, which selects the nearest code.
-    uniform = to_device(torch.from_numpy(noise[:, 0] * sampled), index.device)
     threshold = uniform[..., None] * cumulative[..., -1:]
     rank = (threshold >= cumulative[..., :-1]).sum(dim=-1, keepdim=True)
-    return index.gather(2, rank)[..., 0], index[..., 0]
+    return index.gather(2, rank)[..., 0]
 
 
-def _flip_bits(
-    bits: "Tensor",
-    factors: NDArray[np.float32],
-    sampled: NDArray[np.bool_],
-    noise: NDArray[np.float64],
-    correction: Correction,
-) -> tuple["Tensor", "Tensor"]:
-    """Return input codes with random bit flips and clean target codes for one scale, [B, n] each.
-
-    Args:
-        bits: The nearest code of each token, [B, n, bits].
-        factors: The relative flip probability of each bit, [bits].
-        sampled: The tokens that receive noise, [B, n].
-        noise: Uniform numbers [B, 1 + bits, n]. An image's first number sets the noise strength of
-            this scale, and the rows after the first decide about single bits.
-        correction: Its ``max_flipped`` is the highest noise strength.
-    """
+def _upload_by_scale(batch: Batch, codebook: "Codebook") -> Sequence["Tensor"]:
+    """Copy a batch's draws to the codebook's device, and return those of each scale [B, h*w]."""
     import torch
 
-    from nextscale.infra.networks.codebook import from_bits
+    sizes = [height * width for height, width in batch.schedule.grids]
+    return to_device(torch.from_numpy(batch.draws), codebook.device).split(sizes, dim=1)
 
-    flip_probability = correction.max_flipped * noise[:, :1, :1] * factors[:, None]
-    is_flipped = (noise[:, 1:] < flip_probability) & sampled[:, None]
-    flips = to_device(torch.from_numpy(is_flipped), bits.device).mT
-    return from_bits(bits ^ flips), from_bits(bits)
+
+def _download(
+    inputs: list[list["Tensor"]], targets: list[list["Tensor"]]
+) -> list[tuple[Codes, Codes]]:
+    """Join the scales [B, h*w] of each batch, and copy all batches to the host at once."""
+    import torch
+
+    joined = [torch.cat(scales, dim=1) for scales in (*inputs, *targets)]
+    values = torch.cat([codes.flatten() for codes in joined]).cpu().numpy()
+    pieces = np.split(values, np.cumsum([codes.numel() for codes in joined])[:-1])
+    arrays = [piece.reshape(codes.shape) for piece, codes in zip(pieces, joined, strict=True)]
+    return list(zip(arrays[: len(inputs)], arrays[len(inputs) :], strict=True))

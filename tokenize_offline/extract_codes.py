@@ -1,8 +1,9 @@
 """The operator that converts documents to tokens: images to codes, text to ids.
 
-`ExtractCodes.preprocess` tokenizes the texts and decodes the images on a CPU. `ExtractCodes.infer`
-then encodes the images in batches that are padded to a fixed size. To keep the padding small, the
-GPU stage receives many units at once (``gpu_batch_rows``), and groups their images by schedule.
+`ExtractCodes.preprocess` tokenizes the texts, decodes the images and draws their noise on a CPU.
+`ExtractCodes.infer` then encodes the images in batches that are padded to a fixed size. To keep the
+padding small, the GPU stage receives many units at once (``gpu_batch_rows``), and groups their
+images by schedule. The quantizer takes all schedules together.
 """
 
 from collections import defaultdict
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from numpy.typing import NDArray
 
 from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
@@ -23,15 +25,21 @@ from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import CHOICES, TOKENS, digest
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import Schedule, parse_schedule
-from nextscale.infra.sequence.segments import STORED_COUNTS
+from nextscale.infra.sequence.segments import STORED_COUNTS, Counts
 from nextscale.tokenize_offline import chats, text
-from nextscale.tokenize_offline.correction import Correction
-from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes, tokenizer_id
+from nextscale.tokenize_offline.correction import Batch, Correction, draw_noise
+from nextscale.tokenize_offline.protocol import (
+    NamedTokenizer,
+    check_attributes,
+    codebook_of,
+    tokenizer_id,
+)
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from nextscale.infra.networks.codebook import Codebook
     from nextscale.tokenize_offline.protocol import Network
 
 STAGE = "codes"
@@ -50,18 +58,18 @@ _GB_PER_PIXEL = 1.1 / 256**2  # The memory of a thread with the default autoenco
 class PendingImage(NamedTuple):
     """An image of the batch, and the token segment that gets its codes."""
 
-    segment: dict[str, Any]
+    segment: dict[str, Any]  # It already has the image's `schedule`.
     rgb: Pixels
-    sample_id: str  # This seeds the noise.
-    role: str
+    draws: NDArray[Any]  # The noise of self-correction (see `Noise`).
     features: bytes | None = None  # The stored output of the encoder, which then need not run.
 
 
-class _Converted(NamedTuple):
-    """The token segments of a document, and the images that need codes, with their schedules."""
+class Converted(NamedTuple):
+    """The token segments of a document, its counts, and the images that still need codes."""
 
     segments: list[dict[str, Any]]
-    images: list[tuple[Schedule, PendingImage]]
+    counts: Counts
+    images: list[PendingImage]
 
 
 @dataclass(frozen=True)
@@ -82,7 +90,7 @@ class ExtractCodes:
     writes: ClassVar[pa.Schema] = pa.schema(
         [TOKENS.field(name) for name in ("segments", "num_tokens", "num_loss", "num_pairs")]
     )
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
     needs_device: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
 
@@ -127,18 +135,18 @@ class ExtractCodes:
         check_attributes(self.tokenizer, ("schedules", "bitwise"))
         check_range(self, ("batch_rows",), 1)
         check_device(self.device)
-        for rate in self._rates.values():
-            replace(self.correction, rate=rate)  # `Correction` raises for an invalid rate.
+        _ = self._corrections  # `Correction` raises for invalid settings.
 
     @property
     def correction(self) -> Correction:
         """The noise settings, collected from this operator's fields with the same names."""
         return Correction(**{field.name: getattr(self, field.name) for field in fields(Correction)})
 
-    @property
-    def _rates(self) -> dict[str, float]:
-        """The rate of self-correction by the role of an image."""
-        return {"target": self.rate, "condition": self.condition_rate}
+    @cached_property
+    def _corrections(self) -> dict[str, Correction]:
+        """The noise settings by the role of an image."""
+        condition = replace(self.correction, rate=self.condition_rate)
+        return {"target": self.correction, "condition": condition}
 
     @property
     def tokenizer_id(self) -> str:
@@ -199,6 +207,11 @@ class ExtractCodes:
             )
         return self.tokenizer.load(choose_device(self.device))
 
+    @cached_property
+    def _bitwise_codebook(self) -> "Codebook | None":
+        """The codebook on the CPU, if the noise depends on it."""
+        return codebook_of(self.tokenizer) if self.tokenizer.bitwise else None
+
     @property
     def gpu_images(self) -> int:
         """How many images a GPU should receive at once: by default, up to 200 MB of pixels."""
@@ -237,8 +250,8 @@ class ExtractCodes:
     def __call__(self, batch: pa.Table) -> pa.Table:
         return self.infer(batch, self.preprocess(batch))
 
-    def preprocess(self, batch: pa.Table) -> Iterator[_Converted | dict[str, str] | None]:
-        """Tokenize the texts and decode the images, which needs no GPU.
+    def preprocess(self, batch: pa.Table) -> Iterator[Converted | dict[str, str] | None]:
+        """Tokenize the texts, decode the images and draw their noise, which needs no GPU.
 
         Yields:
             For each row, the converted document, or an error dict if the conversion fails, or None
@@ -262,41 +275,40 @@ class ExtractCodes:
             features = _optional_value(batch, IMAGE_FEATURES, row)
             if known_images:
                 # Each `image.segment` is an element of `segments`, which is updated in place.
-                for (_, image), token_segment in zip(images_to_encode, known_images, strict=True):
+                for image, token_segment in zip(images_to_encode, known_images, strict=True):
                     image.segment.update(token_segment)
                 images_to_encode = []
             elif features:
                 images_to_encode = [
-                    (schedule, image._replace(features=encoded["values"]))
-                    for (schedule, image), encoded in zip(images_to_encode, features, strict=True)
+                    image._replace(features=encoded["values"])
+                    for image, encoded in zip(images_to_encode, features, strict=True)
                 ]
-            yield _Converted(segments, images_to_encode)
+            yield Converted(segments, layout.count(map(_as_layout, segments)), images_to_encode)
 
     def infer(
-        self, batch: pa.Table, inputs: Iterable[_Converted | dict[str, str] | None]
+        self, batch: pa.Table, inputs: Iterable[Converted | dict[str, str] | None]
     ) -> pa.Table:
         """Encode the images, and return ``batch`` with token segments, token counts and errors.
 
-        ``inputs`` are the results of `preprocess` for this batch. Images queue up by schedule.
-        When too many are waiting, the longest queue is encoded, which bounds the memory.
+        ``inputs`` are the results of `preprocess` for this batch. The number of images that wait to
+        be encoded is limited, which bounds the memory.
         """
         errors = batch["error"].to_pylist()
-        documents: list[list[dict[str, Any]] | None] = [None] * len(batch)
-        images: dict[Schedule, list[PendingImage]] = defaultdict(list)
+        documents: list[Converted | None] = [None] * len(batch)
+        waiting: list[PendingImage] = []
         for row, converted in enumerate(inputs):
             # A failed row has a new error dict, or None if it keeps its earlier error.
-            if not isinstance(converted, _Converted):
+            if not isinstance(converted, Converted):
                 errors[row] = errors[row] or converted
                 continue
-            documents[row] = converted.segments
-            for schedule, image in converted.images:
-                images[schedule].append(image)
-                num_waiting = sum(map(len, images.values()))
-                if num_waiting == _max_waiting_images(self._batch_rows):
-                    most_common = max(images, key=lambda schedule: len(images[schedule]))
-                    self._encode_queues({most_common: images.pop(most_common)})
-        if images:
-            self._encode_queues(images)
+            documents[row] = converted._replace(images=[])  # Encoded pixels can then be freed.
+            for image in converted.images:
+                waiting.append(image)
+                if len(waiting) == _max_waiting_images(self._batch_rows):
+                    self._encode_images(waiting)
+                    waiting = []
+        if waiting:
+            self._encode_images(waiting)
 
         columns = self._to_columns(documents) | {"error": errors}
         batch = batch.drop_columns(["segments", "error"])
@@ -304,26 +316,22 @@ class ExtractCodes:
             batch = batch.append_column(column, pa.array(columns[column.name], column.type))
         return batch
 
-    def _to_columns(self, documents: list[list[dict[str, Any]] | None]) -> dict[str, list[Any]]:
-        """Return the columns of ``writes``, given each document's segments or None."""
-        counts = [
-            None if segments is None else layout.count(map(_as_layout, segments))
-            for segments in documents
-        ]
-        columns: dict[str, list[Any]] = {"segments": documents}
+    def _to_columns(self, documents: list[Converted | None]) -> dict[str, list[Any]]:
+        """Return the columns of ``writes``. A failed document is None."""
+        columns = {"segments": [document and document.segments for document in documents]}
         for name in STORED_COUNTS:
-            columns[name] = [None if count is None else getattr(count, name) for count in counts]
+            columns[name] = [document and getattr(document.counts, name) for document in documents]
         return columns
 
     def _convert_document(
         self, stored: Sequence[dict[str, Any]] | None, doc_id: str, task: str
-    ) -> _Converted:
+    ) -> tuple[list[dict[str, Any]], list[PendingImage]]:
         """Tokenize a document's texts, and decode its images for later encoding.
 
-        Returns the token segments, and (schedule, image) for each image that still needs codes.
+        Returns the token segments, and the images that still need codes.
         Raises DecodeError if the document is empty, or has an invalid segment or image.
         """
-        from nextscale.tokenize_offline.codes import read_stored
+        from nextscale.tokenize_offline.codes import per_scale, read_stored
 
         if not stored:
             raise DecodeError("empty", "the document has no segments")
@@ -334,7 +342,8 @@ class ExtractCodes:
         ]
         image_segments = [segment for segment in segments if segment["kind"] == "image"]
 
-        pending: list[tuple[Schedule, PendingImage]] = []
+        pending = []
+        seen: set[tuple[str, str]] = set()
         for index, token_segment in zip(image_indices, image_segments, strict=True):
             segment = stored[index]
             schedule, rgb = read_stored(
@@ -342,13 +351,16 @@ class ExtractCodes:
             )
             # This id seeds the random noise that self-correction adds to the image's codes.
             noise_id = segment["sample_id"] or doc_id
-            role = segment["role"]
-            if any(image.sample_id == noise_id and image.role == role for _, image in pending):
+            role = token_segment["role"]
+            if (noise_id, role) in seen:
                 # The frames of a clip share a sample id, but need different noise.
                 noise_id = f"{noise_id}/{index}"
+            seen.add((noise_id, role))
+            noise = draw_noise(noise_id, schedule, self._corrections[role], self._bitwise_codebook)
             token_segment["schedule"] = str(schedule)
-            pending.append((schedule, PendingImage(token_segment, rgb, noise_id, role)))
-        return _Converted(segments, pending)
+            token_segment["sampled"] = per_scale(noise.sampled[None], schedule)[0].tolist()
+            pending.append(PendingImage(token_segment, rgb, noise.draws))
+        return segments, pending
 
     def _transcribe_choices(
         self, stored: Sequence[dict[str, Any]], task: str
@@ -400,7 +412,7 @@ class ExtractCodes:
                 raise DecodeError(
                     "bad_segment", f"segment {index} has the kind {segment['kind']!r}"
                 )
-            if role not in self._rates:  # The keys are "target" and "condition".
+            if role not in self._corrections:  # The keys are "target" and "condition".
                 raise DecodeError("bad_segment", f"image {index} has the role {role!r}")
             token_segment = {
                 "kind": "image",
@@ -425,55 +437,58 @@ class ExtractCodes:
         pixels = [image.rgb for image in images]
         return encode_features(self._network, pixels, schedule, self._batch_rows, self.precision)
 
-    def _encode_queues(self, images: dict[Schedule, list[PendingImage]]) -> None:
-        """Encode the images of several schedules, in parallel threads if the network allows it."""
+    def _encode_features(
+        self, images: Sequence[PendingImage]
+    ) -> list[tuple[Schedule, list[PendingImage], "Tensor"]]:
+        """Divide images into batches of one schedule, and return each with its `_features`.
+
+        The batches run in parallel threads if the network allows it.
+        """
         from nextscale.infra.networks.codebook import exact_float32
+
+        by_schedule: dict[str, list[PendingImage]] = defaultdict(list)
+        # Sorting groups the images without noise, whose batches are cheaper.
+        for image in sorted(images, key=lambda image: any(image.segment["sampled"])):
+            by_schedule[image.segment["schedule"]].append(image)
 
         device = self._network.codebook.device
         is_parallel = device.type == "cpu" and getattr(self._network, "is_thread_safe", False)
         batches = []
-        for schedule, waiting in images.items():
-            # Stored features only need the quantizer, which is faster for many images at once.
-            is_divided = is_parallel and not waiting[0].features
-            step = self._batch_rows if is_divided else len(waiting)
+        for schedule, waiting in by_schedule.items():
+            step = self._batch_rows if is_parallel and not waiting[0].features else len(waiting)
             for start in range(0, len(waiting), step):
-                batches.append((schedule, waiting[start : start + step]))
+                batches.append((parse_schedule(schedule), waiting[start : start + step]))
 
-        def encode_batch(batch: tuple[Schedule, list[PendingImage]]) -> None:
-            self._encode_images(*batch)
+        def encode_batch(
+            batch: tuple[Schedule, list[PendingImage]],
+        ) -> tuple[Schedule, list[PendingImage], "Tensor"]:
+            return *batch, self._features(*batch)
 
         batch_gb = _GB_PER_PIXEL * self.level**2 * self._batch_rows
         # These settings are global, so a thread must not restore others while another one runs.
         with exact_float32(device):
-            list(map_batches(encode_batch, batches, is_parallel=is_parallel, batch_gb=batch_gb))
+            return list(
+                map_batches(encode_batch, batches, is_parallel=is_parallel, batch_gb=batch_gb)
+            )
 
-    def _encode_images(self, schedule: Schedule, images: Sequence[PendingImage]) -> None:
-        """Add the codes of all images of one schedule to their segments."""
+    def _encode_images(self, images: Sequence[PendingImage]) -> None:
+        """Add the codes of the images to their segments."""
         from nextscale.tokenize_offline.codes import per_scale, quantize
 
-        # Sorting by noise rate groups the images without noise, whose batches are cheaper.
-        images = sorted(images, key=lambda image: self._rates[image.role])
-        encoded = quantize(
-            self._network,
-            self._features(schedule, images),
-            [image.sample_id for image in images],
-            schedule,
-            self.correction,
-            self._batch_rows,
-            [self._rates[image.role] for image in images],
-        )
-
-        # Per scale, "sampled" counts the codes that received noise, and "flipped" counts the codes
-        # that the noise actually changed.
-        flips = encoded.input_codes != encoded.target_codes
-        columns: dict[str, Any] = {
-            "input_codes": encoded.input_codes.astype(np.uint64),
-            "target_codes": encoded.target_codes.astype(np.uint64),
-            "sampled": per_scale(encoded.sampled, schedule),
-            "flipped": per_scale(flips, schedule),
-        }
-        for position, image in enumerate(images):
-            image.segment.update({name: codes[position] for name, codes in columns.items()})
+        encoded = self._encode_features(images)
+        batches = [
+            Batch(features, schedule, np.stack([image.draws for image in batch_images]))
+            for schedule, batch_images, features in encoded
+        ]
+        codes = quantize(self._network, batches, self.correction, self._batch_rows)
+        for (schedule, batch_images, _), (inputs, targets) in zip(encoded, codes, strict=True):
+            columns: dict[str, Any] = {
+                "target_codes": targets.view(np.uint64),
+                "input_xor": (inputs ^ targets).view(np.uint64),
+                "flipped": per_scale(inputs != targets, schedule),
+            }
+            for position, image in enumerate(batch_images):
+                image.segment.update({name: values[position] for name, values in columns.items()})
 
 
 def _optional_value(batch: pa.Table, name: str, row: int) -> Any:
@@ -494,13 +509,9 @@ def _count_text_ids(segments: Sequence[dict[str, Any]]) -> int:
 
 
 def _as_layout(segment: dict[str, Any]) -> layout.Segment:
-    """Convert a token segment from its Arrow form to the dataclass that `layout.count` needs."""
+    """Convert a token segment to the dataclass that `layout.count` needs, with blank codes."""
     if segment["kind"] == "text":
         return layout.Text(np.array(segment["text_ids"], np.int32), segment["loss"])
-    return layout.Image(
-        parse_schedule(segment["schedule"]),
-        segment["input_codes"],
-        segment["target_codes"],
-        segment["role"],
-        segment["loss"],
-    )
+    schedule = parse_schedule(segment["schedule"])
+    codes = np.zeros(schedule.num_codes, np.int64)
+    return layout.Image(schedule, codes, codes, segment["role"], segment["loss"])

@@ -7,8 +7,12 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.schema import FEATURES
-from nextscale.infra.sequence.schedules import Schedule
-from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, ExtractCodes, PendingImage
+from nextscale.tokenize_offline.extract_codes import (
+    IMAGE_FEATURES,
+    Converted,
+    ExtractCodes,
+    PendingImage,
+)
 
 
 @dataclass(frozen=True)
@@ -32,13 +36,14 @@ class ExtractFeatures(ExtractCodes):
         self, stored: Sequence[dict[str, Any]], task: str
     ) -> list[dict[str, Any]]:
         """Return an empty segment for each image, and leave out the texts."""
-        return [{"kind": "image"} for segment in stored if segment["kind"] == "image"]
+        images = (segment for segment in stored if segment["kind"] == "image")
+        return [{"kind": "image", "role": "target", "loss": False} for _ in images]
 
-    def _encode_images(self, schedule: Schedule, images: Sequence[PendingImage]) -> None:
-        """Add the features of all images of one schedule to their segments."""
-        features = self._features(schedule, images).float().cpu().numpy()
-        for image, values in zip(images, features, strict=True):
-            image.segment["values"] = values.tobytes()
+    def _encode_images(self, images: Sequence[PendingImage]) -> None:
+        """Add the features of the images to their segments."""
+        for _, batch_images, features in self._encode_features(images):
+            for image, values in zip(batch_images, features.float().cpu().numpy(), strict=True):
+                image.segment["values"] = values.tobytes()
 
-    def _to_columns(self, documents: list[list[dict[str, Any]] | None]) -> dict[str, list[Any]]:
-        return {IMAGE_FEATURES: documents}
+    def _to_columns(self, documents: list[Converted | None]) -> dict[str, list[Any]]:
+        return {IMAGE_FEATURES: [document and document.segments for document in documents]}

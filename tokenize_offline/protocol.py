@@ -4,7 +4,7 @@ A recipe names a `VisualTokenizer`, which only describes it. Workers load its `N
 `tokenize_offline.testing` checks a class against this protocol.
 """
 
-from typing import TYPE_CHECKING, Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Protocol, cast
 
 import yaml
 
@@ -57,7 +57,8 @@ class SearchingNetwork(Network, Protocol):
 class VisualTokenizer(Protocol):
     """A frozen dataclass, whose fields are its parameters in a recipe.
 
-    It may also define ``packages`` and ``memory_gb``, like an operator.
+    It may also define ``packages`` and ``memory_gb``, like an operator. If it has a method
+    ``load_codebook()``, `codebook_of` does not have to load the whole network.
     """
 
     @property
@@ -85,6 +86,15 @@ NamedTokenizer = Annotated[VisualTokenizer, BUILT_IN]
 """The type of a recipe's field that contains a tokenizer."""
 
 _ATTRIBUTES = {"schedules": Schedules, "num_codes": int, "bitwise": bool, "identity": str}
+
+
+def codebook_of(tokenizer: VisualTokenizer) -> "Codebook":
+    """Load a tokenizer's codebook on the CPU."""
+    import torch
+
+    if hasattr(tokenizer, "load_codebook"):
+        return cast("Codebook", tokenizer.load_codebook())
+    return tokenizer.load(torch.device("cpu")).codebook
 
 
 def tokenizer_name(tokenizer: VisualTokenizer) -> str:

@@ -75,9 +75,9 @@ class Codebook:
         """Downsample features [B, D, H, W] to ``grid``, and flatten its cells: [B, h*w, D]."""
         return average_cells(features, grid)
 
-    def nearest_bits(self, rows: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
-        """Return the bits [B, n, bits] of the nearest bitwise code for each residual [B, n, D]."""
-        return rows @ self.vectors.T > 0
+    def nearest_codes(self, batches: Sequence[Tensor], scale: int, num_scales: int) -> list[Tensor]:
+        """Return the nearest bitwise codes [B, n] for each batch of residuals [B, n, D]."""
+        return [from_bits(rows @ self.vectors.T > 0) for rows in batches]
 
     def flip_factors(self, scale: int, grids: Sequence[Grid]) -> NDArray[np.float32]:
         """Return a factor from 0 to 1 for each bit's flip probability in self-correction."""

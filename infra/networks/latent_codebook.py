@@ -16,7 +16,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.networks.calibration import Calibration
-from nextscale.infra.networks.codebook import Codebook, embed_codes, exact_float32, map_images
+from nextscale.infra.networks.codebook import (
+    Codebook,
+    embed_codes,
+    exact_float32,
+    from_bits,
+    map_images,
+)
 from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 
 # Bits flip at most half as often as in Infinity. More noise was not clearly better in the ablations
@@ -63,8 +69,15 @@ class LatentCodebook(Codebook):
     def downsample(self, features: Tensor, grid: Grid) -> Tensor:
         return reduce_cells(features, grid, self.calibration.patch_size)
 
-    def nearest_bits(self, rows: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
-        return approximate(rows, self.table[len(grids), scale])
+    def nearest_codes(self, batches: Sequence[Tensor], scale: int, num_scales: int) -> list[Tensor]:
+        """Search for all batches at once, because each bit takes several operations.
+
+        The search has no matrix product, so a cell's code does not depend on the other cells.
+        """
+        cells = [rows.flatten(0, 1) for rows in batches]
+        codes = from_bits(approximate(torch.cat(cells), self.table[num_scales, scale]))
+        pieces = codes.split([len(rows) for rows in cells])
+        return [piece.view(rows.shape[:2]) for piece, rows in zip(pieces, batches, strict=True)]
 
     def flip_factors(self, scale: int, grids: Sequence[Grid]) -> NDArray[np.float32]:
         """Return a factor for each bit's flip probability in self-correction.
@@ -154,7 +167,7 @@ def reduce_cells(features: Tensor, grid: Grid, patch_size: int) -> Tensor:
 def _resize(features: Tensor, vertical: Tensor, horizontal: Tensor, patch_size: int) -> Tensor:
     """Unpack cells to latents, resize them with one matrix per axis, and pack them again."""
     latents = F.pixel_shuffle(features, patch_size)
-    resized = map_images(lambda x: vertical @ x @ horizontal.T, latents)
+    resized = map_images(lambda x: F.linear(vertical @ x, horizontal), latents)
     return F.pixel_unshuffle(resized, patch_size)
 
 

@@ -223,6 +223,12 @@ STORED_COUNTS = ("num_tokens", "num_loss", "num_pairs")
 """The counts that tokens tables and pack indexes store. The others follow from the schedules."""
 
 
+def stored_input_codes(segment: abc.Mapping[str, Any]) -> Codes:
+    """Return the input codes [N] of an image segment of the table ``tokens``."""
+    targets = np.array(segment["target_codes"], np.uint64)
+    return (targets ^ np.array(segment["input_xor"], np.uint64)).astype(np.int64)
+
+
 def count(segments: abc.Iterable[Segment]) -> Counts:
     """Count a document's tokens, targets and attention pairs, without building its `layout`."""
     num_tokens = 0

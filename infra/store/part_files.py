@@ -24,6 +24,14 @@ PARTS = "_parts"
 """The subfolder of a table with the files of all its versions (see `tables.current_files`)."""
 WITHOUT_MEDIA = "_without_media"
 """The subfolder of `PARTS` with copies of the parts that omit the media columns."""
+# A dictionary would enlarge the nearly random codes. Split into bytes, their zeros take no space.
+_CODE_OPTIONS = {
+    "use_dictionary": False,
+    "column_encoding": {
+        f"segments.list.element.{name}.list.element": "BYTE_STREAM_SPLIT"
+        for name in ("input_xor", "target_codes")
+    },
+}
 
 
 def part_file(origin: str, digest: str) -> str:
@@ -65,7 +73,8 @@ def encode(table: pa.Table) -> bytes:
     """Return a table as a Parquet file, with its rows and columns as they are."""
     buffer = io.BytesIO()
     rows_per_group = ROW_GROUP_ROWS_WITH_MEDIA if has_media(table.schema) else ROW_GROUP_ROWS
-    pq.write_table(table, buffer, row_group_size=rows_per_group, compression="zstd")
+    options = _CODE_OPTIONS if "target_codes" in str(table.schema) else {}
+    pq.write_table(table, buffer, row_group_size=rows_per_group, compression="zstd", **options)
     return buffer.getvalue()
 
 

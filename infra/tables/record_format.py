@@ -8,7 +8,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 
-FORMAT = 6
+FORMAT = 7
 """Increase it if ids change or earlier code would misread a record, but not for a new field."""
 
 

@@ -18,6 +18,7 @@ from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import parse_schedule
+from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.held_out import read_held_out
 from nextscale.infra.tables.names import Tables
@@ -121,7 +122,7 @@ class TokenizedImages:
                 continue
 
             if rgb.shape[0] >= height and rgb.shape[1] >= width:
-                codes = np.array(image["input_codes"], np.int64)
+                codes = stored_input_codes(image)
                 rgb = pixels.resize_crop(rgb, height, width)[0]
                 caption = loaded["shown"] or ""
                 return TrainingImage(schedule, codes, rgb, caption)

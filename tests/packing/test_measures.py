@@ -50,7 +50,7 @@ def as_row(segment: Segment) -> dict[str, object]:
         "role": segment.role,
         "loss": segment.loss,
         "schedule": str(segment.schedule),
-        "input_codes": segment.input_codes.tolist(),
+        "input_xor": (segment.input_codes ^ segment.target_codes).tolist(),
         "target_codes": segment.target_codes.tolist(),
     }
 

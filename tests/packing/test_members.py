@@ -95,7 +95,7 @@ def test_encoded_documents_decode_to_the_same_documents(pack: list[Document]) ->
 def test_each_row_of_a_tokens_table_becomes_a_document() -> None:
     example = image(seed=1)
     null_fields: dict[str, object] = dict.fromkeys(
-        ["role", "text_ids", "input_codes", "target_codes", "sample_id"]
+        ["role", "text_ids", "input_xor", "target_codes", "sample_id"]
     )
     text = null_fields | {"kind": "text", "loss": False}
     rows = [
@@ -107,7 +107,7 @@ def test_each_row_of_a_tokens_table_becomes_a_document() -> None:
                 text | {"text_ids": [i, i + 1]},
                 null_fields
                 | {"kind": "image", "role": "target", "loss": True, "schedule": "1x1 2x2 3x3"}
-                | {"input_codes": example.input_codes.tolist()}
+                | {"input_xor": (example.input_codes ^ example.target_codes).tolist()}
                 | {"target_codes": example.target_codes.tolist()},
                 text | {"text_ids": []},
             ],
@@ -167,7 +167,7 @@ def test_a_tokens_table_with_uint16_codes_is_read() -> None:
         "source": "s",
         "segments": [
             {"kind": "image", "role": "target", "loss": True, "schedule": "1x1 2x2 3x3"}
-            | {"input_codes": example.input_codes.tolist()}
+            | {"input_xor": (example.input_codes ^ example.target_codes).tolist()}
             | {"target_codes": example.target_codes.tolist()}
         ],
     }

@@ -387,7 +387,7 @@ def _segment(of: Segment) -> dict[str, Any]:
         "role": of.role,
         "loss": of.loss,
         "schedule": str(of.schedule),
-        "input_codes": of.input_codes.tolist(),
+        "input_xor": (of.input_codes ^ of.target_codes).tolist(),
         "target_codes": of.target_codes.tolist(),
     }
 

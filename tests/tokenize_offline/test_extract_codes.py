@@ -15,6 +15,7 @@ from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.paper_schedules import ROWS, nearest_row
 from nextscale.infra.sequence.schedules import parse_schedule
+from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.tables import records
 from nextscale.lab.tokenizer_training.images import NamedImage, resize_to_schedule
 from nextscale.packing import members
@@ -79,7 +80,7 @@ def test_documents_become_token_rows(
             if s["kind"] == "text"
             else layout.Image(
                 parse_schedule(s["schedule"]),
-                np.array(s["input_codes"]),
+                stored_input_codes(s),
                 np.array(s["target_codes"]),
                 s["role"],
                 s["loss"],
@@ -120,9 +121,11 @@ def test_images_between_messages_keep_their_codes(
     reference_image = operator(table([image, words("a cat")])).to_pylist()[0]["segments"][0]
     for segment in row["segments"]:
         if segment["kind"] == "image":
-            assert segment["input_codes"] == reference_image["input_codes"]
+            assert (
+                stored_input_codes(segment).tolist() == stored_input_codes(reference_image).tolist()
+            )
         else:
-            assert segment["input_codes"] is None
+            assert segment["input_xor"] is None
     # Each of the two answers has a loss on its tokens and on the end of its turn.
     assert row["num_loss"] == 2 * (len(text.load().encode("a cat")) + 1)
 
@@ -137,8 +140,8 @@ def test_a_repeated_frame_of_a_document_gets_different_noise(
     single_frame = one_frame_row["segments"][1]
     # The segments are the frame, "then", the repeated frame and the end of text.
     first, _, second, _ = two_frame_row["segments"]
-    assert first["input_codes"] == single_frame["input_codes"]
-    assert second["input_codes"] != single_frame["input_codes"]
+    assert stored_input_codes(first).tolist() == stored_input_codes(single_frame).tolist()
+    assert stored_input_codes(second).tolist() != stored_input_codes(single_frame).tolist()
 
 
 @pytest.mark.integration
@@ -175,7 +178,7 @@ def test_another_batch_size_changes_almost_no_code(
     pairs = [
         (np.array(a[name]), np.array(b[name]))
         for a, b in zip(row_batch_1["segments"], row_batch_3["segments"], strict=True)
-        for name in ("input_codes", "target_codes")
+        for name in ("input_xor", "target_codes")
         if a["kind"] == "image"
     ]
     # Fewer than 0.2% of the codes differ. Another batch size may round the features differently.
@@ -197,15 +200,15 @@ def test_a_condition_image_gets_no_noise_unless_condition_rate_is_set(
         for rate in (0.0, 0.6)
     )
     for segment, encoded in zip(row["segments"], (plain, noisy, plain), strict=False):
-        assert segment["input_codes"] == encoded.input_codes[0].tolist()
+        assert stored_input_codes(segment).tolist() == encoded.input_codes[0].tolist()
         assert segment["target_codes"] == encoded.target_codes[0].tolist()
-    assert row["segments"][0]["input_codes"] == row["segments"][0]["target_codes"]
+    assert stored_input_codes(row["segments"][0]).tolist() == row["segments"][0]["target_codes"]
     # Level 256 has 12 scales.
     assert row["segments"][0]["sampled"] == row["segments"][0]["flipped"] == [0] * 12
 
     # With `condition_rate`, a condition gets the same noise as a target.
     [row] = ExtractCodes(condition_rate=0.6)(table(segments)).to_pylist()
-    assert row["segments"][0]["input_codes"] == noisy.input_codes[0].tolist()
+    assert stored_input_codes(row["segments"][0]).tolist() == noisy.input_codes[0].tolist()
 
 
 @pytest.mark.parametrize("level", [256, 512])
@@ -227,7 +230,7 @@ def test_sampled_and_flipped_counts_per_scale_match_the_codes(
         image, end = row["segments"]
         assert end["sampled"] is end["flipped"] is None
         grids = parse_schedule(image["schedule"]).grids
-        changed = np.array(image["input_codes"]) != np.array(image["target_codes"])
+        changed = np.array(image["input_xor"]) != 0
         start = 0
         for (height, width), sampled, flipped in zip(
             grids, image["sampled"], image["flipped"], strict=True
@@ -262,7 +265,7 @@ def test_codes_above_16_bits_survive_packing_and_layout(
     # The random network uses few codes, and noise over many candidates reaches more of them.
     noisy_operator = replace(operator, top_k=512, temperature=1e6)
     tokens = noisy_operator(table([image_segment(sample_images[0])]))
-    codes = np.array(tokens.to_pylist()[0]["segments"][0]["input_codes"])
+    codes = stored_input_codes(tokens.to_pylist()[0]["segments"][0])
     assert codes.max() > 65_535
 
     # The codes are unchanged after they are stored in a pack and read again.
@@ -283,7 +286,7 @@ def test_a_lower_level_encodes_the_stored_image_reduced_by_area(
     photo = sample_images[0]
     schedule, _ = resize_to_schedule(photo, 512)
     segment = image_segment(photo, 512)
-    codes = operator(table([segment])).to_pylist()[0]["segments"][0]["input_codes"]
+    codes = stored_input_codes(operator(table([segment])).to_pylist()[0]["segments"][0]).tolist()
     # The operator reduces the stored JPEG, and not the original photo.
     rgb = reduce_by_area(pixels.decode(segment["image"]).rgb, 2)
     # The operator's level 256 has half the side length, and uses the first 12 scales.

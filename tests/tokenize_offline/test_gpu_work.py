@@ -7,16 +7,19 @@ from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 
 from nextscale.infra.image.pixels import encode_jpeg
+from nextscale.infra.networks import latent_codebook
 from nextscale.infra.networks.calibration import read_calibration
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
-from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.schema import DOCUMENTS, TOKENS
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Schedules
+from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import take_used
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.workers import split_batches
@@ -26,8 +29,8 @@ from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.tokenize_offline import checkpoint, codes
-from nextscale.tokenize_offline.correction import Correction, Encoded
+from nextscale.tokenize_offline import checkpoint, codes, correction
+from nextscale.tokenize_offline.correction import Batch, Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.latent.network import AutoencoderNetwork, LatentNetwork
 from nextscale.tokenize_offline.model.settings import Siglip2Settings, TokenizerSettings
@@ -35,6 +38,7 @@ from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
 from tests.device_work import LAUNCH_S, count_work
 from tests.simulated_gpu import simulate_gpu
+from tests.tokenize_offline.tiny_latent import TinyLatent
 
 # How many of 1,000 photographs, one of each class of ImageNet, have each grid at level 256.
 PHOTOGRAPHS = {
@@ -123,10 +127,10 @@ def test_photographs_need_little_padding(
     recipe_class, num_frames, num_images, tmp_path, monkeypatch
 ):
     # Only the batches of the encoder matter here, so the quantizer is replaced by zeros.
-    def skip_quantizer(_, features, grids, *__):
-        return Encoded(*np.zeros((3, len(features), sum(h * w for h, w in grids)), int))
+    def skip_quantizer(_, batches, *__):
+        return [(0 * batch.draws, 0 * batch.draws) for batch in batches]
 
-    monkeypatch.setattr(codes, "encode", skip_quantizer)
+    monkeypatch.setattr(codes, "quantize", skip_quantizer)
     phase = token_phase(recipe_class, tmp_path)
     [operator] = phase.operators
     rows = documents(draw_grids(num_images // num_frames), num_frames)
@@ -185,25 +189,28 @@ def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
     # Tensors on the `meta` device have no values to copy, so `cpu` returns zeros.
     monkeypatch.setattr(torch.Tensor, "cpu", lambda x: torch.zeros(x.shape, dtype=x.dtype))
 
-    # This returns the estimated milliseconds on the device, and for launching the operations.
-    def count(num_images):
-        images = np.zeros((num_images, 256, 256, 3), np.uint8)
-        with count_work() as work:
-            codes.extract(network, images, ["a"] * num_images, SQUARE, Correction(), 8)
-        return np.array([work.device_s, work.num_operations * LAUNCH_S]) * 1000
+    grids, counts = np.unique(draw_grids(1024), axis=0, return_counts=True)
+    schedules = [PAPER.nearest(*grid, 256) for grid in grids]
+    with count_work() as encoder:
+        features = codes.encode_features(
+            network, np.zeros((8, 256, 256, 3), np.uint8), SQUARE, 8, "auto"
+        )
+    batches = [
+        Batch(
+            features.new_empty(count, features.shape[1], *schedule.grids[-1]),
+            schedule,
+            np.ones((count, schedule.num_codes), np.int64),
+        )
+        for schedule, count in zip(schedules, counts, strict=True)
+    ]
+    with count_work() as quantizer:
+        codes.quantize(network, batches, Correction(), 8)
 
-    # The quantizer runs once for up to 4 batches of the encoder.
-    one_batch_ms = count(8)
-    four_batches_ms = count(32)
-    encoder_ms = (four_batches_ms - one_batch_ms) / 3
-
-    # For 1024 photographs, each grid needs an encoder pass per 8 images and a quantizer pass per
-    # 32.
-    _, images_per_grid = np.unique(draw_grids(1024), axis=0, return_counts=True)
-    total_ms = np.ceil(images_per_grid / 8).sum() * encoder_ms + np.ceil(
-        images_per_grid / 32
-    ).sum() * (one_batch_ms - encoder_ms)
-    device_ms, launch_ms = total_ms / 1024
+    # Each grid needs a pass of the encoder for every 8 images.
+    num_passes = np.ceil(counts / 8).sum()
+    device_ms = (num_passes * encoder.device_s + quantizer.device_s) * 1000 / 1024
+    num_operations = num_passes * encoder.num_operations + quantizer.num_operations
+    launch_ms = num_operations * LAUNCH_S * 1000 / 1024
     print(f"{device_ms:.2f} ms on the device, {launch_ms:.2f} ms to launch")
     assert max(device_ms, launch_ms) < 2
 
@@ -217,8 +224,8 @@ def test_encoding_and_decoding_each_copy_only_their_result_to_the_host(name):
         transfers.num_waits = transfers.bytes_to_host = 0
         # The three images have the ids "a", "b" and "c", and `batch_rows` is 1.
         encoded = codes.extract(network, images, "abc", schedule, Correction(), 1)
-        # The copy has the inputs and the targets of a group of 4 images, with 8 bytes per code.
-        assert (transfers.num_waits, transfers.bytes_to_host) == (1, 2 * 4 * schedule.num_codes * 8)
+        # The copy has the inputs and the targets of a piece of 3 images, with 8 bytes per code.
+        assert (transfers.num_waits, transfers.bytes_to_host) == (1, 2 * 3 * schedule.num_codes * 8)
         transfers.num_waits = transfers.bytes_to_host = 0
 
         # Decoding copies only the pixels.
@@ -228,3 +235,38 @@ def test_encoding_and_decoding_each_copy_only_their_result_to_the_host(name):
         # The third image gets the same codes alone.
         alone = codes.extract(network, images[2:], "c", schedule, Correction(), 1)
     assert np.array_equal(alone.input_codes[0], encoded.input_codes[2])
+
+
+def test_all_aspect_ratios_of_a_call_wait_once_and_share_the_search_for_bits(monkeypatch):
+    grids = [(16, 16), (14, 18), (18, 14), (13, 19)]
+    operator = ExtractCodes(tokenizer=TinyLatent(), batch_rows=2)
+    searches = []
+    search = latent_codebook.approximate
+    monkeypatch.setattr(latent_codebook, "approximate", lambda *a: searches.append(1) or search(*a))
+    rows = documents([(16 * height, 16 * width) for height, width in grids])
+    inputs = list(operator.preprocess(rows))
+    monkeypatch.setattr(correction, "uniforms", None)  # The GPU's thread must not draw noise.
+    with simulate_gpu() as transfers:
+        tokens = operator.infer(rows, inputs)
+    assert transfers.num_waits == 1
+    assert len(searches) == SQUARE.num_scales
+    assert all(any(segments[0]["input_xor"]) for segments in tokens["segments"].to_pylist())
+
+
+def test_the_tokens_of_an_image_take_little_more_space_than_its_target_codes():
+    operator = ExtractCodes(tokenizer=TinyLatent())
+    rng = np.random.default_rng(0)
+    files = [encode_jpeg(rng.integers(256, size=(256, 256, 3), dtype=np.uint8)) for _ in range(32)]
+    rows = [
+        {"doc_id": f"{n}", "segments": [{"kind": "image", "image": file, "role": "target"}]}
+        for n, file in enumerate(files)
+    ]
+    tokens = operator(pa.Table.from_pylist(rows, DOCUMENTS))
+    data = encode_part(tokens, TOKENS, "doc_id")
+    assert (
+        pq.read_table(pa.BufferReader(data))
+        .sort_by("doc_id")["segments"]
+        .equals(tokens.sort_by("doc_id")["segments"])
+    )
+    num_bytes = len(data) - len(encode_part(tokens[:1], TOKENS, "doc_id"))
+    assert num_bytes / 31 < 1.25 * 4 * SQUARE.num_codes

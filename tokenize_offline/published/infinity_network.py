@@ -38,12 +38,15 @@ class InfinityNetwork:
         for network in self._encoder, self._decoder:
             network.to(device).eval().requires_grad_(False)
 
-        # In binary spherical quantization, the codes are a cube's corners on the unit sphere.
-        vectors = torch.eye(bits, device=device) / bits**0.5
-        self.codebook = Codebook(vectors, bitwise=True, interpolation="bilinear")
+        self.codebook = create_codebook(bits).to(device)
 
     def encode(self, pixels: Tensor) -> Tensor:
         return self._encoder(pixels.contiguous())
 
     def decode(self, features: Tensor) -> Tensor:
         return self._decoder(features.contiguous())
+
+
+def create_codebook(bits: int) -> Codebook:
+    """Return the codes of binary spherical quantization: a cube's corners on the unit sphere."""
+    return Codebook(torch.eye(bits) / bits**0.5, bitwise=True, interpolation="bilinear")

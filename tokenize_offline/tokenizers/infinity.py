@@ -11,6 +11,7 @@ from nextscale.tokenize_offline.published.weights import PublishedWeights
 if TYPE_CHECKING:
     import torch
 
+    from nextscale.infra.networks.codebook import Codebook
     from nextscale.tokenize_offline.protocol import Network
 
 _SQUARE_AND_TALL = (
@@ -62,6 +63,11 @@ class Infinity(PublishedWeights):
         """The name of the weight file. Two files have 32 bits, and Infinity-2B uses "reg"."""
         suffix = "reg" if self.bits == 32 else ""
         return f"infinity_vae_d{self.bits}{suffix}.pth"
+
+    def load_codebook(self) -> "Codebook":
+        from nextscale.tokenize_offline.published.infinity_network import create_codebook
+
+        return create_codebook(self.bits)
 
     def load(self, device: "torch.device") -> "Network":
         from nextscale.tokenize_offline.published.infinity_network import InfinityNetwork

@@ -39,7 +39,7 @@ BATCH_ROWS = 256  # Documents that are read at a time: 3 MB at level 256, and 30
 # These columns of the plan stay with each document until it is in its pack.
 _PLACE = ["pack", "position", "repeat", "first_segment", "without_text"]
 _DOCUMENT = ["doc_id", "task", "source"]
-_CODES = ("input_codes", "target_codes")
+_CODES = ("input_xor", "target_codes")
 _SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", *_CODES)
 _COLUMNS = [*_DOCUMENT, *(f"segments.list.element.{name}" for name in _SEGMENT), CHOICE_COLUMN]
 

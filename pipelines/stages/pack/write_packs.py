@@ -37,12 +37,11 @@ from nextscale.pipelines.stages.pack.plan import plan_packs, selected_folder
 from nextscale.pipelines.stages.pack.provenance import write_provenance
 from nextscale.pipelines.stages.pack.purge_packs import remove_outdated
 from nextscale.pipelines.stages.pack.spec import PackPhase
-from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
-from nextscale.tokenize_offline.tokenizers.latent import Latent
+from nextscale.tokenize_offline.protocol import VisualTokenizer, codebook_of, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 if TYPE_CHECKING:
-    from nextscale.infra.networks.codebook import Codebook
+    pass
 
 logger = logging.getLogger(__name__)
 
@@ -257,12 +256,3 @@ def code_dim_of(tokenizer: VisualTokenizer) -> int:
     from nextscale.packing.embedding import initial_vectors
 
     return initial_vectors(codebook_of(tokenizer)).shape[1]
-
-
-def codebook_of(tokenizer: VisualTokenizer) -> "Codebook":
-    """Load a tokenizer's codebook on the CPU."""
-    import torch
-
-    if isinstance(tokenizer, Latent | Nextscale):  # These need not load their networks.
-        return tokenizer.load_codebook()
-    return tokenizer.load(torch.device("cpu")).codebook

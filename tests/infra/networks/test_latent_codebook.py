@@ -104,7 +104,7 @@ def test_a_model_reads_exactly_what_the_quantizer_has_subtracted():
     def choose(scale, rows):
         residuals.append(rows[0])
         # Two bits are flipped, so that the chosen codes are not the nearest ones.
-        chosen_codes.append(from_bits(CODEBOOK.nearest_bits(rows, scale, grids)) ^ 5)
+        chosen_codes.append(CODEBOOK.nearest_codes([rows], scale, len(grids))[0] ^ 5)
         return chosen_codes[-1]
 
     last_residual = CODEBOOK.subtract_codes(features, grids, choose)

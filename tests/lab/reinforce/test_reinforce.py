@@ -14,6 +14,7 @@ import yaml
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import DOCUMENTS, HELD_OUT
+from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
@@ -201,6 +202,6 @@ def test_edits_reach_the_model_and_the_rewards(
     segments, schedule = EncodedPrompts(
         Prompts([table], 64), PromptEncoder(exported_model), 64, False
     )[0]
-    assert segments[0].input_codes.tolist() == image["input_codes"]
+    assert segments[0].input_codes.tolist() == stored_input_codes(image).tolist()
     assert (segments[0].role, segments[1].ids.tolist()) == ("condition", instruction["text_ids"])
     assert str(schedule) == output["schedule"]

@@ -12,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sequence.schedules import Schedule, Schedules, parse_schedule
+from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
@@ -217,7 +218,7 @@ def _coded_image(
         text=text,
         role=segment["role"],
         schedule=parse_schedule(segment["schedule"]),
-        input_codes=np.array(segment["input_codes"], np.uint64).astype(np.int64),
+        input_codes=stored_input_codes(segment),
         target_codes=np.array(segment["target_codes"], np.uint64).astype(np.int64),
         sampled=None if sampled is None else np.array(sampled, np.int64),
         original=original,

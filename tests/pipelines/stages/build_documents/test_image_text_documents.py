@@ -171,7 +171,7 @@ def test_captioning_documents_have_loss_on_their_text_alone(
 def as_layout(segment: dict) -> layout.Text | layout.Image:
     if segment["kind"] == "text":
         return layout.Text(np.array(segment["text_ids"], np.int32), segment["loss"])
-    names = ("input_codes", "target_codes", "role", "loss")
+    names = ("input_xor", "target_codes", "role", "loss")
     return layout.Image(parse_schedule(segment["schedule"]), *(segment[name] for name in names))
 
 

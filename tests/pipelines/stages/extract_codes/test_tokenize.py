@@ -238,10 +238,7 @@ def test_the_documented_query_counts_the_flipped_codes_of_each_scale(
     ]
 
     # The total equals the number of differing codes, which is large enough for a real check.
-    num_flipped = sum(
-        np.sum(np.array(image["input_codes"]) != np.array(image["target_codes"]))
-        for image in images
-    )
+    num_flipped = sum(np.count_nonzero(image["input_xor"]) for image in images)
     assert sum(changed for *_, changed in rows_by_scale) == num_flipped > 100
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
@@ -44,7 +45,7 @@ def make_row(name: str, rng: np.random.Generator) -> dict[str, object]:
         schedule = first_scales(int(rng.integers(len(ROWS))), 3)
         codes = rng.integers(0, NUM_CODES, (2, schedule.num_codes)).tolist()
         image = {"kind": "image", "role": "target", "loss": True, "schedule": str(schedule)}
-        image |= {"input_codes": codes[0], "target_codes": codes[1]}
+        image |= {"input_xor": np.bitwise_xor(*codes).tolist(), "target_codes": codes[1]}
         segments.append(image | {"sampled": [1, 2, 3], "flipped": [0, 0, 0]})
     failed = {"stage": "tokenize", "type": "broken", "message": ""} if rng.random() < 0.1 else None
     row = {"doc_id": hashlib.md5(name.encode()).hexdigest(), "task": "t2i", "source": name[:1]}
@@ -77,8 +78,9 @@ def make_job(storage: Storage) -> tuple[ShardJob, dict[str, bytes]]:
     mirrored = []
     for number, table in enumerate(pair[0][1]):
         rows = table.to_pylist()
-        for segment in (s for row in rows for s in row["segments"] or () if s["input_codes"]):
-            segment["input_codes"] = [NUM_CODES - 1 - code for code in segment["input_codes"]]
+        for segment in (s for row in rows for s in row["segments"] or () if s["input_xor"]):
+            inputs = NUM_CODES - 1 - stored_input_codes(segment)
+            segment["input_xor"] = (inputs ^ segment["target_codes"]).tolist()
         mirrored.append(pa.Table.from_pylist(rows, schema=BARE))
         file = f"tokens/pair-r1/v/part-{number:05d}.parquet"
         storage.write_part(file, mirrored[-1], TOKENS, "doc_id")

@@ -167,9 +167,9 @@ def test_repeated_rows_share_no_captions_and_are_forgotten_together():
 
 def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
     encoded = []
-    quantize = codes.quantize
-    # Record the third argument of `quantize`, which has one item per encoded image.
-    monkeypatch.setattr(codes, "quantize", lambda *a: encoded.extend(a[2]) or quantize(*a))
+    encode = codes.encode_features
+    # The second argument of `encode_features` lists the images.
+    monkeypatch.setattr(codes, "encode_features", lambda *a: encoded.extend(a[1]) or encode(*a))
     save("a.txt", CAPTIONS)
     pack = {
         "packing": {"tokens_per_pack": 256},

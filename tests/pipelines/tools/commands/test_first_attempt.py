@@ -15,9 +15,10 @@ import nextscale
 from nextscale.examples.demo.clips import read_bunny
 from nextscale.infra.tables.records import load_record
 from nextscale.packing.embedding import initial_vectors
-from nextscale.pipelines.stages.pack.write_packs import code_dim_of, codebook_of
+from nextscale.pipelines.stages.pack.write_packs import code_dim_of
 from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tokenize_offline.protocol import codebook_of
 from tests.chat_server import chat_server, completion, width_of_image
 from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, select
 

@@ -225,7 +225,7 @@ def change_codes(storage: Storage, table: str) -> None:
     def change(rows: Rows) -> None:
         for segment in (segment for row in rows for segment in row["segments"]):
             if segment["kind"] == "image":
-                segment["input_codes"] = segment["input_codes"][::-1]
+                segment["input_xor"] = segment["input_xor"][::-1]
 
     edit_tokens(storage, change, table)
 

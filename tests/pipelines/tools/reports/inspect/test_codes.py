@@ -22,6 +22,7 @@ from nextscale.infra.image.pixels import decode as decode_picture
 from nextscale.infra.schema import DOCUMENTS, TOKENS
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import parse_schedule
+from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.lab.diffusion.dataset import TokenizedImages
@@ -312,7 +313,7 @@ def test_images_are_found_by_a_prefix_of_their_document_or_sample_id(coded: Reci
     # An image has the codes of its row in the tokens table.
     [coded_image] = find_images(*arguments, [first.doc_id])
     [segment] = images_of([r for r in rows_of(coded, tokens) if r["doc_id"] == first.doc_id])
-    assert coded_image.input_codes.tolist() == segment["input_codes"]
+    assert coded_image.input_codes.tolist() == stored_input_codes(segment).tolist()
     assert coded_image.target_codes.tolist() == segment["target_codes"]
     assert coded_image.flipped.tolist() == segment["flipped"]
 
@@ -351,7 +352,7 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
     images = images_of(shown_rows)
     # One of the three shown images becomes a condition image without any flipped code.
     images[0]["role"] = "condition"
-    images[0]["input_codes"] = images[0]["target_codes"]
+    images[0]["input_xor"] = [0] * len(images[0]["input_xor"])
     rewrite(coded, "tokens/mixed-256", rows, TOKENS)
 
     page, lines = page_of(coded, ids=[row["doc_id"] for row in shown_rows])
