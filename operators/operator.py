@@ -15,7 +15,7 @@ built-in operators follow these rules:
   (`infra.schema.uniform`), and networks run on padded batches (`models.fixed_batches`).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Annotated, Any, ClassVar, Protocol, TypeVar
 
@@ -92,6 +92,15 @@ class OptionalAttributes(Operator, Protocol):
 
         The batch no longer contains media. The input of a failed row is None.
         """
+
+    def forward(self, inputs: Sequence[Any]) -> Sequence[Any]:
+        """Only run the model, and return each row's output.
+
+        A built-in operator with much work after its model has this and `postprocess`, not `infer`.
+        """
+
+    def postprocess(self, batch: pa.Table, outputs: Sequence[Any]) -> pa.Table:
+        """Append the new columns, given the ``outputs`` of `forward`. Runs on CPU workers."""
 
     def prepare(self) -> None:
         """Download and check the operator's models. Runs on each node before the operator does."""
@@ -357,7 +366,8 @@ def _suggest_fix(error: Exception, batch: pa.Table) -> str:
 
 def has_two_steps(operator: Operator) -> bool:
     """Return whether an operator divides its work into ``preprocess`` and ``infer``."""
-    return hasattr(operator, "preprocess") and hasattr(operator, "infer")
+    has_methods = hasattr(operator, "preprocess") and hasattr(operator, "infer")
+    return getattr(operator, "has_two_steps", has_methods)  # An adapter depends on its operator.
 
 
 def preprocess(operator: Any, batch: pa.Table) -> list[Any]:

@@ -221,7 +221,7 @@ def _upload_by_scale(batch: Batch, codebook: "Codebook") -> Sequence["Tensor"]:
     import torch
 
     sizes = [height * width for height, width in batch.schedule.grids]
-    return to_device(torch.from_numpy(batch.draws), codebook.device).split(sizes, dim=1)
+    return torch.split(to_device(torch.from_numpy(batch.draws), codebook.device), sizes, dim=1)
 
 
 def _download(

@@ -76,7 +76,7 @@ class LatentCodebook(Codebook):
         """
         cells = [rows.flatten(0, 1) for rows in batches]
         codes = from_bits(approximate(torch.cat(cells), self.table[num_scales, scale]))
-        pieces = codes.split([len(rows) for rows in cells])
+        pieces = torch.split(codes, [len(rows) for rows in cells])
         return [piece.view(rows.shape[:2]) for piece, rows in zip(pieces, batches, strict=True)]
 
     def flip_factors(self, scale: int, grids: Sequence[Grid]) -> NDArray[np.float32]:

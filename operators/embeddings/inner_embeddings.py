@@ -1,21 +1,21 @@
 """Embed each frame of a clip, or each image of a document, so that search can find it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct, to_struct
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
-from nextscale.operators.models.image_features import ImageFeatures, require_encoder, to_lists
-from nextscale.operators.vectors import to_matrix
+from nextscale.operators.models.image_features import ImageFeatures, require_encoder
 
 EMBEDDINGS = "embeddings"
 PLACES = "embedding_places"
 _SHORT_SIDE = 512  # Pixels of a decoded image's short side, as in `Probe`.
+
+_Images = tuple[list[float], list[Any]]  # The places of a sample's images, and their pixels.
 
 
 @dataclass(frozen=True)
@@ -52,25 +52,24 @@ class InnerEmbeddings:
 
         A place is a frame's timestamp in seconds, or an image's index in its page.
         """
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Iterator[_Images]:
+        """Yield each sample's places and the encoder's inputs, decoding one sample at a time."""
         model = require_encoder(self.model)
-        vectors: list[Any] = []
-        places: list[list[float]] = []
-        # Encode one sample at a time, because a single page may have a hundred images.
         for items, error in zip(batch[self.images], batch["error"], strict=True):
             is_readable = items.is_valid and not error.is_valid
             images = list(self._read_images(items.values)) if is_readable else []
-            places.append([place for place, _ in images])
-            if images:
-                pixels = to_struct([rgb for _, rgb in images])
-                no_errors = pa.nulls(len(images), ERROR_TYPE)
-                encoded = model(pa.table({"image": pixels, "error": no_errors}))
-                features, _ = to_matrix(encoded[model.column])
-                vectors.extend(features)
+            pixels = to_struct([rgb for _, rgb in images])
+            rows = pa.table({"image": pixels, "error": pa.nulls(len(images), ERROR_TYPE)})
+            yield [place for place, _ in images], list(model.preprocess(rows))
 
-        # Group the flat list of vectors by sample.
-        counts = [len(sample_places) for sample_places in places]
-        offsets = pa.array(np.cumsum([0, *counts]), pa.int32())
-        embeddings = pa.ListArray.from_arrays(offsets, to_lists(vectors, pa.float16()))
+    def infer(self, batch: pa.Table, inputs: Iterable[_Images | None]) -> pa.Table:
+        """Encode the results of `preprocess`, and append both columns."""
+        samples = [images or ([], []) for images in inputs]
+        places = [sample_places for sample_places, _ in samples]
+        groups = [pixels for _, pixels in samples]
+        embeddings = require_encoder(self.model).encode_groups(groups, pa.float16())
         batch = batch.append_column(self.writes.field(EMBEDDINGS), embeddings)
         places_field = self.writes.field(PLACES)
         return batch.append_column(places_field, pa.array(places, places_field.type))

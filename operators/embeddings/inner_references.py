@@ -63,7 +63,7 @@ class InnerReferences:
     def _decode(self, batch: pa.Table) -> Iterator[tuple[pa.Table, list[int]]]:
         """Yield tables with one row per decoded image, and each image's row in ``batch``."""
         if self.images == ALL_IMAGES.name:
-            frames, rows = flatten_images(batch, self.images, skipped=[False] * len(batch))
+            frames, rows = flatten_images(batch, self.images)
             if rows:
                 yield frames, rows
             return

@@ -5,10 +5,10 @@ scores this table, and its results are aggregated per sample. This works for any
 recipe names an operator that decodes a sample's images into the column ``all_images``.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import chain
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -22,16 +22,18 @@ from nextscale.operators.operator import (
     Operator,
     apply,
     encoder_of,
+    has_two_steps,
     is_custom,
     name_of,
     needs_device,
+    preprocess,
     with_encoders,
 )
 
 _SKIPPED = {
     "stage": "frames",
     "type": "not_needed",
-    "message": "the sample failed or has a given score",
+    "message": "the image or its sample has failed",
 }
 _EXTREMES = {"min": "lowest", "max": "highest"}
 
@@ -70,13 +72,16 @@ class FrameEncoder:
         return pa.schema([column(self.column, pa.list_(vector.type), "", meaning)])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        images, sample_rows = flatten_images(batch, self.images, skipped=[False] * len(batch))
-        vectors = self.encoder(images)[self.encoder.column].combine_chunks()
+        return self.infer(batch, self.preprocess(batch))
 
-        # Group the vectors by sample again.
-        counts = Counter(sample_rows)
-        offsets = accumulate((counts[row] for row in range(len(batch))), initial=0)
-        lists = pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), vectors)
+    def preprocess(self, batch: pa.Table) -> list[list[Any]]:
+        """Return the encoder's inputs for the images of each sample."""
+        images, sample_rows = flatten_images(batch, self.images)
+        return _group(self.encoder.preprocess(images), sample_rows, len(batch))
+
+    def infer(self, batch: pa.Table, inputs: Iterable[list[Any] | None]) -> pa.Table:
+        """Append the features of each sample. An image that has failed gets null."""
+        lists = self.encoder.encode_groups([images or [] for images in inputs], pa.float32())
         return batch.append_column(self.writes.field(0), lists)
 
 
@@ -141,13 +146,23 @@ class FrameScores:
         return ALL_IMAGES.name if self.all_images else "frames"
 
     @property
+    def _reads_images(self) -> bool:
+        return self.encoder is None or "image" in self.operator.reads
+
+    @property
+    def has_two_steps(self) -> bool:
+        """Whether the operator has its own network, whose inputs a CPU worker can prepare."""
+        return has_two_steps(self.operator) and not self.encoder and not is_custom(self.operator)
+
+    @property
     def _takes_highest(self) -> bool:
         """Whether a sample gets the highest score of its images, instead of their mean."""
         return self.all_images and _is_detector(self.operator)
 
     @property
     def reads(self) -> tuple[str, ...]:
-        columns = [self._images]
+        # Without the images, these stay out of the GPU's stage, which would only pass them on.
+        columns = [self._images] if self._reads_images else []
         if self.encoder:
             columns.append(self.encoder.column)
         if self.given:
@@ -178,28 +193,68 @@ class FrameScores:
 
         A sample whose metadata has a precomputed (``given``) score keeps that score instead.
         """
-        given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
-        has_given_score = [score is not None for score in given_scores]
-        images, sample_rows = flatten_images(batch, self._images, skipped=has_given_score)
-        # `FrameEncoder` has stored a list of features per sample. The operator needs one row per
-        # image, under the column name of its own encoder.
+        images, sample_rows = self._flatten(batch)
+        return self._append(batch, images["error"], apply(self.operator, images), sample_rows)
+
+    def preprocess(self, batch: pa.Table) -> list[list[Any]]:
+        """Return the operator's inputs for the images of each sample, if it `has_two_steps`."""
+        images, sample_rows = self._flatten(batch)
+        return _group(preprocess(self.operator, images), sample_rows, len(batch))
+
+    def infer(self, batch: pa.Table, inputs: Iterable[list[Any] | None]) -> pa.Table:
+        """Score the results of `preprocess`, and aggregate the scores per sample."""
+        groups = [images or [] for images in inputs]
+        sample_rows = [row for row, images in enumerate(groups) for _ in images]
+        all_inputs = list(chain.from_iterable(groups))
+        images = _with_errors([image is None for image in all_inputs])
+        scored = apply(self.operator, images, all_inputs)
+        return self._append(batch, images["error"], scored, sample_rows)
+
+    def _given_scores(self, batch: pa.Table) -> Sequence[float | None]:
+        return given_numbers(batch, self.given) if self.given else [None] * len(batch)
+
+    def _flatten(self, batch: pa.Table) -> tuple[pa.Table, list[int]]:
+        """Return the operator's row for each image that needs a score, and its sample's row."""
+        has_failed = batch["error"].is_valid().to_pylist()
+        given_scores = self._given_scores(batch)
+        rows = [
+            row for row in range(len(batch)) if not has_failed[row] and given_scores[row] is None
+        ]
+        if len(rows) < len(batch):
+            names = {"sample_id", *self.reads}.intersection(batch.column_names)
+            batch = batch.select(sorted(names)).take(pa.array(rows, pa.int64()))
+
+        if self._reads_images:
+            images, parents = flatten_images(batch, self._images)
         if self.encoder is not None:
-            features = pa.chunked_array(
-                [chunk.flatten() for chunk in batch[self.encoder.column].chunks],
-                self.encoder.writes.field(0).type.value_type,
-            )
+            # `FrameEncoder` has stored a list of features per sample. The operator needs one row
+            # per image, under the column name of its own encoder.
+            lists = batch[self.encoder.column].combine_chunks()
+            features = lists.flatten()
+            if not self._reads_images:
+                images = _with_errors(features.is_null().to_pylist())
+                parents = pc.list_parent_indices(lists).to_pylist()
             images = images.append_column(self.encoder.encoder.column, features)
-        scored = apply(self.operator, images)
+        if "sample_id" in batch.column_names:  # Custom operators may read it without declaring it.
+            images = images.append_column(
+                "sample_id", batch["sample_id"].take(pa.array(parents, pa.int64()))
+            )
+        return images, [rows[parent] for parent in parents]
+
+    def _append(
+        self, batch: pa.Table, errors: pa.ChunkedArray, scored: pa.Table, sample_rows: list[int]
+    ) -> pa.Table:
+        """Append the scores of the samples, given the errors and the scores of their images."""
         values = {name: scored[name].to_pylist() for name in self.operator.writes.names}
 
         frames_by_row: dict[int, list[int]] = defaultdict(list)
-        is_usable = images["error"].is_null().combine_chunks()
+        is_usable = errors.is_null().combine_chunks()
         for frame in pc.indices_nonzero(is_usable).to_pylist():
             frames_by_row[sample_rows[frame]].append(frame)
 
         samples: list[dict[str, Any] | None] = []
         rows_with_images = set(sample_rows)
-        for row, given_score in enumerate(given_scores):
+        for row, given_score in enumerate(self._given_scores(batch)):
             frames = frames_by_row[row]
             all_frames_failed = row in rows_with_images and not frames
             if given_score is not None:
@@ -300,7 +355,7 @@ def with_decoder(decoder: Operator, operators: Sequence[Operator]) -> tuple[Oper
 
     The decoder writes ``all_images``. It is inserted after the last operator whose output it needs.
     """
-    if not any(ALL_IMAGES.name in operator.reads for operator in operators):
+    if not any(ALL_IMAGES.name in operator.reads for operator in with_encoders(operators)):
         return with_encoders(operators)
 
     needed = set(decoder.reads) - {"error"}
@@ -358,21 +413,29 @@ def _frames_with_best_text(
     return frames_by_text[best_text]
 
 
-def flatten_images(
-    batch: pa.Table, name: str, skipped: Sequence[bool]
-) -> tuple[pa.Table, list[int]]:
+def _group(values: Iterable[Any], sample_rows: Sequence[int], num_samples: int) -> list[list[Any]]:
+    """Collect the values of images in one list for each sample."""
+    groups: list[list[Any]] = [[] for _ in range(num_samples)]
+    for value, row in zip(values, sample_rows, strict=True):
+        groups[row].append(value)
+    return groups
+
+
+def _with_errors(is_skipped: Sequence[bool]) -> pa.Table:
+    """Return a table of images without pixels, in which operators ignore the skipped ones."""
+    errors = [_SKIPPED if skips else None for skips in is_skipped]
+    return pa.table({"error": pa.array(errors, ERROR_TYPE)})
+
+
+def flatten_images(batch: pa.Table, name: str) -> tuple[pa.Table, list[int]]:
     """Explode the list column ``name`` into a table with one row per image, without copying pixels.
 
-    Images of failed and ``skipped`` samples get an error, so that operators ignore them.
+    Images of failed samples get an error, so that operators ignore them.
 
     Returns:
         The table with ``image`` and ``error``, and for each image its sample's row in ``batch``.
     """
-    is_skipped = [
-        failed or skips
-        for failed, skips in zip(batch["error"].is_valid().to_pylist(), skipped, strict=True)
-    ]
-
+    has_failed = batch["error"].is_valid().to_pylist()
     sample_rows: list[int] = []
     chunk_start = 0
     images = []
@@ -382,11 +445,9 @@ def flatten_images(
         parent_rows = [chunk_start + row for row in pc.list_parent_indices(chunk).to_pylist()]
         images.append(frames.field("image"))
         frame_errors = zip(frames.field("error").to_pylist(), parent_rows, strict=True)
-        errors += [_SKIPPED if is_skipped[row] else error for error, row in frame_errors]
+        errors += [_SKIPPED if has_failed[row] else error for error, row in frame_errors]
         sample_rows += parent_rows
         chunk_start += len(chunk)
 
     columns = {"image": pa.chunked_array(images, IMAGE_TYPE), "error": pa.array(errors, ERROR_TYPE)}
-    if "sample_id" in batch.column_names:  # Custom operators may read it without declaring it.
-        columns["sample_id"] = batch["sample_id"].take(pa.array(sample_rows, pa.int64()))
     return pa.table(columns), sample_rows

@@ -1,11 +1,13 @@
 """How well each of an image's several captions fits it."""
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import ClassVar
+from itertools import chain
+from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.schema import SOURCE_TEXT_SCORES, SOURCE_TEXTS, column
+from nextscale.infra.schema import ERROR_TYPE, SOURCE_TEXT_SCORES, SOURCE_TEXTS, column
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures
 
@@ -37,19 +39,31 @@ class SourceTextSimilarity:
         meaning = "the similarities of all given and joined captions"
         return pa.schema([column(SOURCE_TEXT_SCORES, pa.list_(scores), "", meaning)])
 
+    @property
+    def preprocess_reads(self) -> tuple[str, ...]:
+        return (SOURCE_TEXTS, "error")
+
     def __call__(self, batch: pa.Table) -> pa.Table:
-        rows = []
-        captions = []
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Iterator[list[Any]]:
+        """Yield the token ids of each of an image's texts, or nothing for a single caption."""
         for row, texts in enumerate(batch[SOURCE_TEXTS].to_pylist()):
             used = [text["text"] if text["weight"] else None for text in texts or ()]
-            if any(used[1:]):
-                rows += [row] * len(used)
-                captions += used
+            if any(used[1:]) and not batch["error"][row].is_valid:
+                errors = pa.nulls(len(used), ERROR_TYPE)
+                yield list(self.similarity.preprocess(pa.table({"caption": used, "error": errors})))
+            else:
+                yield []
 
-        results: list[list[dict[str, float]]] = [[] for _ in range(len(batch))]
+    def infer(self, batch: pa.Table, inputs: Iterable[list[Any] | None]) -> pa.Table:
+        """Append the scores of the tokenized texts."""
+        ids_by_row = [ids or [] for ids in inputs]
+        rows = [row for row, ids in enumerate(ids_by_row) for _ in ids]
+        results: list[list[dict[str, float]]] = [[] for _ in ids_by_row]
         if rows:
             pairs = batch.select(list(self.reads)).take(rows)
-            scored = self.similarity(pairs.append_column("caption", pa.array(captions)))
+            scored = self.similarity.infer(pairs, chain.from_iterable(ids_by_row))
             scores = scored.select(self.similarity.writes.names).to_pylist()
             for row, values in zip(rows, scores, strict=True):
                 results[row].append(values)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
@@ -133,13 +134,27 @@ class ImageFeatures:
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         """Encode the preprocessed images, and append the feature column."""
-        features = self._encode(inputs, is_text=False)
+        features = self.encode_pixels(inputs)
         return batch.append_column(self.writes.field(0), to_lists(features, pa.float32()))
+
+    def encode_groups(self, groups: Sequence[Sequence[Any]], type_: pa.DataType) -> pa.ListArray:
+        """Encode the preprocessed images of several samples, and return a list of vectors each."""
+        vectors = to_lists(self.encode_pixels(chain.from_iterable(groups)), type_)
+        offsets = pa.array(accumulate(map(len, groups), initial=0), pa.int32())
+        return pa.ListArray.from_arrays(offsets, vectors)
 
     def encode_texts(self, texts: Sequence[str | None]) -> list[Features | None]:
         """Return L2-normalised features [d] per text. Long texts are truncated; None stays None."""
+        return self.encode_ids(self.tokenize_texts(texts))
+
+    def tokenize_texts(self, texts: Sequence[str | None]) -> list[TokenIds | None]:
+        """Return the token ids [context] of each text, for `encode_ids`. None stays None."""
         ids = iter(self._tokenize([text for text in texts if text is not None]))
-        return self.encode_ids([None if text is None else next(ids) for text in texts])
+        return [None if text is None else next(ids) for text in texts]
+
+    def encode_pixels(self, inputs: Inputs) -> list[Features | None]:
+        """Return L2-normalised features [d] for each result of `preprocess`."""
+        return self._encode(inputs, is_text=False)
 
     def encode_ids(self, ids: Inputs) -> list[Features | None]:
         """Return L2-normalised features [d] for each text's token ids [context]."""

@@ -1,17 +1,32 @@
 """Whether the change between two images fits the instruction, with a CLIP or SigLIP model."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from numpy.typing import NDArray
 
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.models.image_features import ImageFeatures, features_of, require_encoder
-from nextscale.operators.pairs.instructions import Instruction, parse_instruction
+from nextscale.operators.models.image_features import (
+    Features,
+    ImageFeatures,
+    features_of,
+    require_encoder,
+)
+from nextscale.operators.pairs.instructions import parse_instruction
+
+
+class _Edit(NamedTuple):
+    """The encoder's inputs for an edit. Without an instruction, only ``pixels`` is set."""
+
+    pixels: NDArray[Any] | None  # The input image.
+    names_content: bool | None = None
+    new_ids: NDArray[Any] | None = None  # The tokens of the content that the edit should add.
+    old_ids: NDArray[Any] | None = None  # The tokens of the content that the edit should remove.
 
 
 @dataclass(frozen=True)
@@ -41,40 +56,53 @@ class EditSimilarity:
     def reads(self) -> tuple[str, ...]:
         return (self.encoder.column if self.encoder else "image", "input_image", "caption", "error")
 
+    @property
+    def preprocess_reads(self) -> tuple[str, ...]:
+        return ("input_image", "caption", "error")
+
     def prepare(self) -> None:
         """Raise ConfigError unless there is an encoder for texts."""
         CaptionSimilarity(self.encoder).prepare()
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Iterator[_Edit]:
+        """Resize each edit's input image, and tokenize the content that its instruction names."""
         encoder = require_encoder(self.encoder)
-        inputs = encoder(pa.table({"image": batch["input_image"], "error": batch["error"]}))
-        input_features = features_of(inputs, encoder)
+        images = encoder.preprocess(
+            pa.table({"image": batch["input_image"], "error": batch["error"]})
+        )
+        for pixels, caption in zip(images, batch["caption"].to_pylist(), strict=True):
+            if pixels is None or not caption:
+                yield _Edit(pixels)
+                continue
+            instruction = parse_instruction(caption)
+            new, old = encoder.tokenize_texts([instruction.new or None, instruction.old or None])
+            yield _Edit(pixels, instruction.names_content, new, old)
+
+    def infer(self, batch: pa.Table, inputs: Iterable[_Edit | None]) -> pa.Table:
+        """Encode the input images and the instructions, and append the scores."""
+        encoder = require_encoder(self.encoder)
+        edits = [edit or _Edit(None) for edit in inputs]
+        input_features = encoder.encode_pixels(edit.pixels for edit in edits)
         output_features = features_of(batch, encoder)
-        captions = batch["caption"].to_pylist()
+        added = encoder.encode_ids(edit.new_ids for edit in edits)
+        removed = encoder.encode_ids(edit.old_ids for edit in edits)
 
-        rows: list[dict[str, Any]] = [{} for _ in captions]
-        changes = {}
+        rows: list[dict[str, Any]] = [{} for _ in edits]
         for row, (before, after) in enumerate(zip(input_features, output_features, strict=True)):
-            if before is not None and after is not None:
-                rows[row]["input_similarity"] = float(before @ after)
-                if captions[row]:
-                    changes[row] = after - before
-
-        instructions = [parse_instruction(captions[row]) for row in changes]
-        wanted_changes = _encode_changes(encoder, instructions)
-        for row, instruction, wanted in zip(changes, instructions, wanted_changes, strict=True):
-            rows[row]["names_content"] = instruction.names_content
-            lengths = float(np.linalg.norm(changes[row]) * np.linalg.norm(wanted))
+            if before is None or after is None:
+                continue
+            rows[row]["input_similarity"] = float(before @ after)
+            rows[row]["names_content"] = edits[row].names_content
+            change = after - before
+            wanted = _or_zero(added[row]) - _or_zero(removed[row])
+            lengths = float(np.linalg.norm(change) * np.linalg.norm(wanted))
             if lengths > 0:
-                rows[row]["edit_direction"] = float(changes[row] @ wanted) / lengths
+                rows[row]["edit_direction"] = float(change @ wanted) / lengths
         return append_rows(batch, self.writes, rows)
 
 
-def _encode_changes(encoder: ImageFeatures, instructions: Sequence[Instruction]) -> list[Any]:
-    """Return the features [d] of each instruction's new content, minus those of its old content."""
-    new = encoder.encode_texts([instruction.new or None for instruction in instructions])
-    old = encoder.encode_texts([instruction.old or None for instruction in instructions])
-    return [
-        (0.0 if added is None else added) - (0.0 if removed is None else removed)
-        for added, removed in zip(new, old, strict=True)
-    ]
+def _or_zero(features: Features | None) -> Any:
+    return 0.0 if features is None else features

@@ -4,7 +4,7 @@ Each usable frame is a candidate. Candidates qualify if they show something new,
 move or the scene changes. Among them, the frames with the most motion between them are kept.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain
 from typing import Any, ClassVar
@@ -23,7 +23,7 @@ from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict
 from nextscale.operators.video.flow.motion_statistics import Pair
-from nextscale.operators.video.flow.optical_flow import Flow, FlowField
+from nextscale.operators.video.flow.optical_flow import Flow, FlowField, RawFlows
 from nextscale.operators.video.motion import SHORT_SIDE, gap_s, mean_length
 from nextscale.operators.video.moving_area import changed_fractions
 from nextscale.operators.video.spread import importance, spread
@@ -32,6 +32,8 @@ from nextscale.operators.video.unusable_frames import find_unusable
 GRID = 8  # A candidate's flow is stored as GRID x GRID vectors.
 # `MotionRule.other_scene` is multiplied by this for DIS, which matches more detail across a cut.
 _DIS_OTHER_SCENE = 0.87
+
+_Error = dict[str, str]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,21 +112,33 @@ class FrameSelection:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Classify the motion at each decoded frame, and append which frames each clip keeps."""
+        return self.postprocess(batch, self.forward(self.preprocess(batch)))
+
+    def preprocess(self, batch: pa.Table) -> "list[_Clip | _Error | None]":
+        """Return each clip's candidates, or else its error.
+
+        All candidates are encoded here, because the decoded frames are too large to travel through
+        a GPU worker.
+        """
         errors = batch["error"].to_pylist()
         clips = compute_rows(errors, "frames", frames_of(batch), self._prepare)
+        return [clip or error for clip, error in zip(clips, errors, strict=True)]
 
-        # Measure all clips together, so that RAFT gets full batches.
-        candidates: list[_Candidate] = []
-        for clip in clips:
-            if clip is not None:
-                candidates.extend(clip.candidates)
-        motions = iter(self._measure(candidates))
+    def forward(self, inputs: "Sequence[_Clip | _Error | None]") -> "list[_Output]":
+        """Return each input with the optical flows around its candidates."""
+        pairs = [clip.pairs if isinstance(clip, _Clip) else [] for clip in inputs]
+        flows = self.flow.estimate_clips(pairs, dis_first=self.dis_first)
+        return list(zip(inputs, flows, strict=True))
 
-        rows: list[dict[str, Any]] = [{} for _ in clips]
-        for row, clip in enumerate(clips):
-            if clip is not None:
-                measured = [next(motions) for _ in clip.candidates]
-                rows[row], errors[row] = self._select(clip, measured)
+    def postprocess(self, batch: pa.Table, outputs: "Sequence[_Output]") -> pa.Table:
+        """Classify the candidates by their flows, and append the selection."""
+        errors = batch["error"].to_pylist()
+        rows: list[dict[str, Any]] = [{} for _ in outputs]
+        for row, (clip, flows) in enumerate(outputs):
+            if isinstance(clip, _Clip):
+                rows[row], errors[row] = self._select(clip, self._measure(clip.candidates, flows))
+            else:
+                errors[row] = errors[row] or clip
         return append_rows(batch, self.writes, rows, errors)
 
     def _level_image(self) -> LevelImage:
@@ -162,37 +176,36 @@ class FrameSelection:
             across = None
             if candidates:
                 previous = candidates[-1]
-                across = _frame_pair(previous.resized, resized, previous.seconds_until(frame))
-            candidates.append(_Candidate(index, frame, resized, short, across))
-        return _Clip(frames, candidates, unusable)
+                seconds = (frame.timestamp_s or 0.0) - (previous.timestamp_s or 0.0)
+                across = _frame_pair(previous.resized, resized, seconds)
+            candidates.append(_Candidate(index, frame.timestamp_s, resized, short, across))
 
-    def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
-        """Compute the optical flow around each candidate, and classify its motion.
+        # Every frame gets an entry. `_select` overwrites those of the candidates.
+        rows = [_undecoded_row(frame) for frame in frames]
+        for index, reason in unusable.items():
+            rows[index]["evidence"] = reason
+        pixels = [frames[candidate.index].rgb for candidate in candidates]
+        # The frame size may change within a stream, so the smallest frame decides.
+        smallest = min((rgb.shape[:2] for rgb in images), key=min)
+        return _Clip(
+            rows, candidates, self._encode([rgb for rgb in pixels if rgb is not None], smallest)
+        )
 
-        A candidate frame has two flows: ``short`` to a frame shortly after it, and ``across`` from
-        the previous candidate. The network RAFT is slow on a CPU, so with ``dis_first`` the cheap
-        method DIS runs first there.
-        """
-        starts_with_dis = self.dis_first and self.flow.is_raft_on_cpu
-        first_flow = self.flow
+    def _measure(self, candidates: Sequence["_Candidate"], raw: RawFlows) -> list["_Motion"]:
+        """Classify the motion at each candidate, given the flows of `_Clip.pairs`."""
         rule = self.rule
-        if starts_with_dis:
-            first_flow = replace(self.flow, method="dis", weights="")
-        if first_flow.method == "dis":
+        if raw.is_preliminary or self.flow.method == "dis":
             # DIS matches more detail across a cut, so it needs a lower threshold for cuts.
             rule = replace(self.rule, other_scene=_DIS_OTHER_SCENE * self.rule.other_scene)
 
-        pairs: list[_FramePair | None] = []
-        for candidate in candidates:
-            pairs += [candidate.short, candidate.across]
-        flows = _flows(first_flow, pairs)
+        flows = raw.corrected()
         short_flows = flows[0::2]
         across_flows = flows[1::2]
         motions = [
             _classify(rule, candidate, short_flows[i], across_flows[i])
             for i, candidate in enumerate(candidates)
         ]
-        if not starts_with_dis:
+        if not raw.is_preliminary:
             return motions
 
         # Let RAFT check the objects that DIS may have found in noise.
@@ -200,7 +213,7 @@ class FrameSelection:
             candidate.short if rule.may_be_noise(motion.verdict) else None
             for candidate, motion in zip(candidates, motions, strict=True)
         ]
-        for i, raft_flow in enumerate(_flows(self.flow, uncertain_pairs)):
+        for i, raft_flow in enumerate(self.flow.flow([_pixels(pair) for pair in uncertain_pairs])):
             if raft_flow is not None:
                 motions[i] = _classify(rule, candidates[i], raft_flow, across_flows[i])
         return motions
@@ -227,31 +240,26 @@ class FrameSelection:
         error: dict[str, str] | None = None
         if len(kept) < self.min_frames:
             message = (
-                f"{len(kept)} of {len(clip.frames)} candidates qualify, but min_frames is "
+                f"{len(kept)} of {len(clip.rows)} candidates qualify, but min_frames is "
                 f"{self.min_frames}"
             )
             error = {"stage": "frames", "type": "too_few_frames", "message": message}
 
-        try:
-            images = self._crop(clip, kept)
-        except DecodeError as failure:
-            error = {"stage": "frames", "type": failure.type, "message": str(failure)}
-            images = {i: self._encode_whole(clip.candidates[i].frame) for i in kept}
+        crop_error = clip.images.find_error(kept)
+        error = crop_error or error
+        images = clip.images.whole if crop_error else clip.images.cropped
 
-        # Every frame gets an entry. Start with "not decoded", and overwrite the decoded ones.
-        rows = [_undecoded_row(frame) for frame in clip.frames]
-        for index, reason in clip.unusable.items():
-            rows[index]["evidence"] = reason
+        rows = list(clip.rows)
         for i, (candidate, motion) in enumerate(zip(clip.candidates, motions, strict=True)):
             rows[candidate.index] = {
-                "timestamp_s": candidate.frame.timestamp_s,
+                "timestamp_s": candidate.timestamp_s,
                 "class": motion.verdict.class_,
                 "evidence": motion.verdict.evidence,
                 "kept": i in kept,
                 "rank": ranks.get(i),
                 "flow": motion.grid,
                 **motion.verdict.statistics,
-                **images.get(i, {}),
+                **(images[i] if i in kept else {}),
             }
         columns = {"candidates": rows, "num_candidates": len(rows), "num_kept": len(kept)}
         return columns, error
@@ -286,37 +294,37 @@ class FrameSelection:
                 distinct.append(i)
         return distinct
 
-    def _crop(self, clip: "_Clip", kept: set[int]) -> dict[int, dict[str, Any]]:
-        """Crop and encode the candidates at the indices ``kept``, and return them by index.
+    def _encode(self, frames: Sequence[Pixels], smallest: Size) -> "_Images":
+        """Crop and encode the candidates to the size that suits the ``smallest`` frame."""
+        images = _Images()
+        try:
+            target = self._level_image().target(*smallest)
+        except DecodeError as failure:
+            images.errors[None] = _to_error(failure)
+        else:
+            for i, rgb in enumerate(frames):
+                try:
+                    images.cropped[i] = self._crop(rgb, target)
+                except DecodeError as failure:
+                    images.errors[i] = _to_error(failure)
 
-        Raises DecodeError if a frame does not fit the clip's output size.
-        Frames may differ in shape from the one that determined this size.
-        """
-        # The frame size may change within a stream, so the smallest frame decides.
-        height, width = min((rgb.shape[:2] for rgb in decoded_images(clip.frames)), key=min)
-        target = self._level_image().target(height, width)
-        target_height, target_width = target
-
-        images = {}
-        for i in kept:
-            rgb = clip.candidates[i].frame.rgb
-            assert rgb is not None  # Only decoded frames are candidates.
+        for i, rgb in enumerate(frames if images.errors else ()):
             height, width = rgb.shape[:2]
-            if height < target_height or width < target_width:
-                raise DecodeError(
-                    "too_small_for_level",
-                    f"a frame of {width}x{height} is below {target_width}x{target_height} "
-                    f"of its clip at level {self.level}",
-                )
-            images[i] = self._level_image().cut(rgb, target, rgb.shape[:2])
+            data = encode_jpeg(rgb, self.jpeg_quality)
+            images.whole[i] = {"image": data, "width": width, "height": height, "cropped": 0.0}
         return images
 
-    def _encode_whole(self, frame: Frame) -> dict[str, Any]:
-        """Return the fields of `LevelImage.cut` for a frame that keeps its decoded size."""
-        assert frame.rgb is not None  # Only decoded frames are candidates.
-        height, width = frame.rgb.shape[:2]
-        data = encode_jpeg(frame.rgb, self.jpeg_quality)
-        return {"image": data, "width": width, "height": height, "cropped": 0.0}
+    def _crop(self, rgb: Pixels, target: Size) -> dict[str, Any]:
+        """Return the fields of `LevelImage.cut`. Raises DecodeError if the frame does not fit."""
+        height, width = rgb.shape[:2]
+        target_height, target_width = target
+        if height < target_height or width < target_width:
+            raise DecodeError(
+                "too_small_for_level",
+                f"a frame of {width}x{height} is below {target_width}x{target_height} "
+                f"of its clip at level {self.level}",
+            )
+        return self._level_image().cut(rgb, target, (height, width))
 
 
 @dataclass(frozen=True)
@@ -333,7 +341,7 @@ class _Candidate:
     """A decoded frame and the pairs in which it is compared."""
 
     index: int  # The position among the clip's frames, including frames that failed to decode.
-    frame: Frame
+    timestamp_s: float | None
     resized: Pixels  # The frame at the size at which flow is computed.
     short: _FramePair | None  # This frame and its partner shortly after it.
     across: _FramePair | None  # The previous candidate and this frame.
@@ -343,17 +351,38 @@ class _Candidate:
         [fraction] = changed_fractions([self.resized, later.resized])
         return fraction
 
-    def seconds_until(self, later: Frame) -> float:
-        return (later.timestamp_s or 0.0) - (self.frame.timestamp_s or 0.0)
+
+@dataclass(frozen=True)
+class _Images:
+    """The encoded candidates of a clip, by their position among the candidates."""
+
+    cropped: dict[int, dict[str, Any]] = field(default_factory=dict)
+    # Why candidates cannot be cropped. The key None stands for the whole clip.
+    errors: dict[int | None, _Error] = field(default_factory=dict)
+    # If there is an error, these are the candidates at their decoded size.
+    whole: dict[int, dict[str, Any]] = field(default_factory=dict)
+
+    def find_error(self, kept: Iterable[int]) -> _Error | None:
+        """Return why the ``kept`` candidates cannot be cropped, if any of them cannot."""
+        return next((self.errors[i] for i in (None, *kept) if i in self.errors), None)
 
 
 @dataclass(frozen=True)
 class _Clip:
-    """A clip's frames and its usable candidates."""
+    """A clip's usable candidates, without their decoded frames."""
 
-    frames: Sequence[Frame]
+    rows: Sequence[dict[str, Any]]  # The entry of each frame in the column ``candidates``.
     candidates: Sequence[_Candidate]
-    unusable: Mapping[int, str]  # Why decoded frames were skipped, by their index in `frames`.
+    images: _Images
+
+    @property
+    def pairs(self) -> list[tuple[Pixels, Pixels] | None]:
+        """The frames of the pairs ``short`` and ``across`` of each candidate in turn."""
+        both = ((candidate.short, candidate.across) for candidate in self.candidates)
+        return [_pixels(pair) for pair in chain.from_iterable(both)]
+
+
+_Output = tuple[_Clip | _Error | None, RawFlows]
 
 
 @dataclass(frozen=True)
@@ -371,9 +400,12 @@ def _frame_pair(first: Pixels, second: Pixels, baseline_s: float) -> _FramePair 
     return _FramePair(first, second, baseline_s) if baseline_s > 0 else None
 
 
-def _flows(flow: Flow, pairs: Sequence[_FramePair | None]) -> list[FlowField | None]:
-    """Compute the optical flow of each pair. A missing pair gives None."""
-    return flow.flow([(pair.first, pair.second) if pair else None for pair in pairs])
+def _pixels(pair: _FramePair | None) -> tuple[Pixels, Pixels] | None:
+    return (pair.first, pair.second) if pair else None
+
+
+def _to_error(failure: DecodeError) -> _Error:
+    return {"stage": "frames", "type": failure.type, "message": str(failure)}
 
 
 def _classify(

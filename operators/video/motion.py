@@ -1,7 +1,8 @@
 """How much a clip moves, including camera motion."""
 
-from dataclasses import dataclass, field, replace
-from typing import ClassVar
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -11,13 +12,20 @@ from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import given_numbers
-from nextscale.operators.video.flow.optical_flow import Flow, FlowField, Pair
+from nextscale.operators.video.flow.optical_flow import Flow, FlowField, Pair, RawFlows
 from nextscale.operators.video.flow.scene_change import compare_frames
 
 SHORT_SIDE = 256  # Speeds are scaled to frames with this short side, in pixels.
 _MIN_CONTRAST = 2.0  # A frame with a lower standard deviation, in grey levels, is a plain colour.
 # If DIS leaves a larger fraction of the detail unmatched, its speed may be several times off.
 _MAX_UNMATCHED = 0.15
+
+
+class _Pairs(NamedTuple):
+    """The pairs of frames on which a clip's motion is measured."""
+
+    frames: list[Pair]
+    gaps_s: list[float]  # The time between the frames of each pair.
 
 
 @dataclass(frozen=True)
@@ -68,42 +76,49 @@ class Motion:
 
         The flow leads from each decoded frame to its partner, a frame shortly after it.
         """
-        given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
-        # A clip that is missing or already has a score gets no frames, which skips its flow.
-        clips = [
-            clip if clip is not None and given_score is None else []
-            for clip, given_score in zip(frames_of(batch), given_scores, strict=True)
-        ]
+        return self.postprocess(batch, self.forward(self.preprocess(batch)))
 
-        # Compute the flow of all clips together, so that RAFT gets full batches.
-        pairs: list[Pair | None] = []
-        for clip in clips:
-            pairs.extend(short_pair(frame) for frame in clip)
-        flows = iter(self._compute_flows(pairs))
+    def preprocess(self, batch: pa.Table) -> list[_Pairs]:
+        """Return each clip's pairs of frames at the flow's size. A given score needs none."""
+        clips = []
+        for frames, given_score in zip(frames_of(batch), self._given_scores(batch), strict=True):
+            pairs = _Pairs([], [])
+            for frame in frames if frames and given_score is None else ():
+                if pair := short_pair(frame):
+                    pairs.frames.append(self.flow.resize_pair(pair))
+                    pairs.gaps_s.append(gap_s(frame))
+            clips.append(pairs)
+        return clips
 
+    def forward(self, inputs: Sequence[_Pairs | None]) -> list[tuple[RawFlows, list[float]]]:
+        """Return each clip's optical flows, with the seconds that they span."""
+        clips = [pairs or _Pairs([], []) for pairs in inputs]
+        flows = self.flow.estimate_clips([clip.frames for clip in clips], dis_first=self.dis_first)
+        return [(raw, clip.gaps_s) for raw, clip in zip(flows, clips, strict=True)]
+
+    def postprocess(
+        self, batch: pa.Table, outputs: Sequence[tuple[RawFlows, list[float]]]
+    ) -> pa.Table:
+        """Append the mean speed of each clip's flows."""
         scores = []
-        for given_score, clip in zip(given_scores, clips, strict=True):
-            speeds = []
-            for frame in clip:
-                flow = next(flows)
-                if flow is not None:
-                    speeds.append(mean_length(flow) / gap_s(frame))
+        for (raw, gaps_s), given_score in zip(outputs, self._given_scores(batch), strict=True):
+            flows = zip(self._final_flows(raw), gaps_s, strict=True)
+            speeds = [mean_length(flow) / seconds for flow, seconds in flows]
             scores.append(float(np.mean(speeds)) if speeds else given_score)
         return batch.append_column(self.writes.field("motion"), pa.array(scores, pa.float32()))
 
-    def _compute_flows(self, pairs: list[Pair | None]) -> list[FlowField | None]:
-        """Return the optical flow of each pair of frames. None gives None."""
-        if not (self.dis_first and any(pairs) and self.flow.is_raft_on_cpu):
-            return self.flow.flow(pairs)
+    def _given_scores(self, batch: pa.Table) -> Sequence[float | None]:
+        return given_numbers(batch, self.given) if self.given else [None] * len(batch)
 
-        flows = replace(self.flow, method="dis", weights="").flow(pairs)
-        for index, (pair, flow) in enumerate(zip(pairs, flows, strict=True)):
-            if pair is None or flow is None:
-                continue
-            first, second = (self.flow.resize(rgb, flow.shape[:2]) for rgb in pair)
-            if compare_frames(first, second, flow).unlike > _MAX_UNMATCHED:
-                [flows[index]] = self.flow.flow([pair])
-        return flows
+    def _final_flows(self, raw: RawFlows) -> Iterator[FlowField]:
+        """Yield the corrected flows. RAFT repeats a pair that DIS could not align."""
+        for pair, flow in zip(raw.pairs, raw.corrected(), strict=True):
+            assert pair is not None
+            assert flow is not None
+            is_doubtful = raw.is_preliminary and compare_frames(*pair, flow).unlike > _MAX_UNMATCHED
+            [final] = self.flow.flow([pair]) if is_doubtful else [flow]
+            assert final is not None
+            yield final
 
 
 def short_pair(frame: Frame) -> Pair | None:

@@ -21,9 +21,9 @@ from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry
 
 _PAIR_COLUMNS = ("input_bytes", "input_image", "mask_bytes")
-_MULTI_IMAGE_COLUMNS = ("frames", "page_images", "all_images")
+MULTI_IMAGE_COLUMNS = ("frames", "page_images", "all_images")
 # Columns that are never stored. A new modality must add its media columns here.
-TRANSIENT = ("bytes", "image", "thumbnail", "file", *_MULTI_IMAGE_COLUMNS, *_PAIR_COLUMNS)
+TRANSIENT = ("bytes", "image", "thumbnail", "file", *MULTI_IMAGE_COLUMNS, *_PAIR_COLUMNS)
 
 
 def is_transient(column: str) -> bool:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from nextscale.infra.networks.memory import local_memory_bytes
 from nextscale.operators.operator import Operator, asks_server, needs_device
+from nextscale.pipelines.engine.phase_spec import MULTI_IMAGE_COLUMNS
 from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
     count_workers,
@@ -123,7 +124,10 @@ def _choose_unit_rows(
     stages = split_stages(operators)
     # Without `preprocess`, a unit travels with its decoded images, which are large.
     has_small_inputs = 0 < len(stages.preprocessed) == len(stages.device)
-    return (gpu_unit_rows or GPU_UNIT_ROWS) if has_small_inputs else UNIT_ROWS
+    reads = {name for operator in stages.device for name in operator.reads}
+    if has_small_inputs and reads.isdisjoint(MULTI_IMAGE_COLUMNS):
+        return gpu_unit_rows or GPU_UNIT_ROWS
+    return UNIT_ROWS
 
 
 def _may_use_gpu(operators: Sequence[Operator]) -> bool:

@@ -2,15 +2,16 @@
 
 Operators without a model run in the first stage, or in the last if they read a model's result. An
 operator with a `preprocess` method also converts images and texts to its model's input in the first
-stage, so that the GPU's thread only runs networks. Other GPU operators, such as RAFT and local
-captioners, receive the decoded images.
+stage, so that the GPU's thread only runs networks. If it has a `postprocess` method, it finishes in
+the last stage. Other GPU operators, such as local captioners, receive the decoded images.
 
 With GPUs, each stage has its own processes. Otherwise, one process runs the operators in the same
 order, so that the bytes of a table do not depend on the stages.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import pyarrow as pa
 
@@ -88,6 +89,62 @@ class Stages:
         return batch.drop_columns(sorted(unused_media & set(batch.column_names)))
 
 
+@dataclass(frozen=True)
+class _Forward:
+    """The steps of an operator up to its network, whose outputs it stores in a column."""
+
+    operator: Any
+    column: str
+    needs_device = True
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return tuple(self.operator.reads)
+
+    @property
+    def writes(self) -> pa.Schema:
+        return pa.schema([(self.column, pa.large_binary())])
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> list[Any]:
+        return preprocess(self.operator, batch)
+
+    def infer(self, batch: pa.Table, inputs: Iterable[Any]) -> pa.Table:
+        return batch.append_column(self.column, to_column(self.operator.forward(list(inputs))))
+
+
+@dataclass(frozen=True)
+class _Postprocess:
+    """The step of an operator that converts the column of `_Forward` to its results."""
+
+    operator: Any
+    column: str
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (self.column, *(name for name in self.operator.reads if name not in TRANSIENT))
+
+    @property
+    def writes(self) -> pa.Schema:
+        return self.operator.writes
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        outputs = from_column(batch[self.column])
+        return self.operator.postprocess(batch.drop_columns(self.column), outputs)
+
+
+def _separate_postprocessing(operators: Sequence[Operator]) -> Iterator[Operator]:
+    """Yield the operators, with two steps for each that finishes its network's work on a CPU."""
+    for number, operator in enumerate(operators):
+        if _may_use_gpu(operator) and not is_custom(operator) and hasattr(operator, "postprocess"):
+            yield _Forward(operator, f"_outputs_{number}")
+            yield _Postprocess(operator, f"_outputs_{number}")
+        else:
+            yield operator
+
+
 def _inputs_column(number: int) -> str:
     """Return the name of the column with the preprocessed inputs of GPU operator ``number``."""
     return f"_inputs_{number}"
@@ -101,7 +158,7 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
     """
     before: list[Operator] = []
     later: list[Operator] = []
-    for operator in operators:
+    for operator in _separate_postprocessing(operators):
         keeps_position = bool(later) and is_custom(operator)
         if _may_use_gpu(operator) or keeps_position or _depends_on(operator.reads, later):
             later.append(operator)

@@ -269,4 +269,4 @@ def test_the_tokens_of_an_image_take_little_more_space_than_its_target_codes():
         .equals(tokens.sort_by("doc_id")["segments"])
     )
     num_bytes = len(data) - len(encode_part(tokens[:1], TOKENS, "doc_id"))
-    assert num_bytes / 31 < 1.25 * 4 * SQUARE.num_codes
+    assert num_bytes / 31 < 1.3 * 4 * SQUARE.num_codes

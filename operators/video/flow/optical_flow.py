@@ -7,7 +7,8 @@ Search" (arXiv:1603.03590).
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
@@ -128,19 +129,27 @@ class Flow:
         Frames are [h, w, 3] uint8 RGB of any size. The flow has the working size of the first.
         Areas without texture move with the camera or with their outline (see `plain_areas`).
         """
-        resized_pairs: list[Pair | None] = []
-        for pair in pairs:
-            if pair is None:
-                resized_pairs.append(None)
-            else:
-                first, second = pair
-                size = self.working_size(*first.shape[:2])
-                resized_pairs.append((self.resize(first, size), self.resize(second, size)))
+        resized_pairs = [pair and self.resize_pair(pair) for pair in pairs]
+        return RawFlows(resized_pairs, self._estimate(resized_pairs)).corrected()
 
-        return [
-            None if pair is None or flow is None else correct_plain_areas(*pair, flow)
-            for pair, flow in zip(resized_pairs, self._estimate(resized_pairs), strict=True)
-        ]
+    def resize_pair(self, pair: Pair) -> Pair:
+        """Resize both frames to the working size of the first."""
+        first, second = pair
+        size = self.working_size(*first.shape[:2])
+        return self.resize(first, size), self.resize(second, size)
+
+    def estimate_clips(
+        self, clips: Sequence[Sequence[Pair | None]], *, dis_first: bool
+    ) -> list["RawFlows"]:
+        """Only run the flow method, for all clips together so that RAFT gets full batches.
+
+        Each clip lists pairs of the working size. With ``dis_first``, DIS replaces RAFT on a CPU.
+        """
+        pairs = list(chain.from_iterable(clips))
+        is_preliminary = dis_first and any(pairs) and self.is_raft_on_cpu
+        method = replace(self, method="dis", weights="") if is_preliminary else self
+        flows = iter(method._estimate(pairs))
+        return [RawFlows(clip, list(islice(flows, len(clip))), is_preliminary) for clip in clips]
 
     def _estimate(self, resized_pairs: Sequence[Pair | None]) -> list[FlowField | None]:
         """Return the uncorrected flow of each pair at its working size. None gives None."""
@@ -188,6 +197,24 @@ class Flow:
             return fields[-1].permute(0, 2, 3, 1).contiguous()
 
         return estimate
+
+
+@dataclass(frozen=True)
+class RawFlows:
+    """Pairs of frames at their working size, and the flow method's output for each."""
+
+    pairs: Sequence[Pair | None]
+    flows: Sequence[FlowField | None]
+    is_preliminary: bool = (
+        False  # Whether DIS has replaced RAFT, which should check doubtful pairs.
+    )
+
+    def corrected(self) -> list[FlowField | None]:
+        """Return the flows after the correction of plain areas, which runs on a CPU."""
+        return [
+            None if pair is None or flow is None else correct_plain_areas(*pair, flow)
+            for pair, flow in zip(self.pairs, self.flows, strict=True)
+        ]
 
 
 def _grey(rgb: Pixels) -> Pixels:

@@ -143,6 +143,7 @@ def test_the_summary_equals_statistics_that_are_computed_from_the_codes(
                 span = slice(ends[scale - 1], ends[scale])
                 [stored_segment] = [s for s in documents[row["doc_id"]]["segments"] if s["image"]]
                 original = decode_picture(stored_segment["image"]).rgb.astype(float)
+                segment["input_codes"] = stored_input_codes(segment).tolist()
                 for kind, name in enumerate(("target_codes", "input_codes")):
                     decoded = decode(tokenizer, np.array([segment[name]]), schedule, scale)[0]
                     error = ((decoded - original) ** 2).mean()
