@@ -263,13 +263,6 @@ class Storage:
         except FileNotFoundError:  # The folder does not exist yet, and `write` creates it.
             self.write(relative, data)
 
-    def copy(self, source: str, target: str) -> None:
-        """Copy a file atomically. An object store does this without a download."""
-        if self.is_local:
-            self.write(target, self.read(source))
-        else:
-            self.fs.cp_file(self.path(source), self._fenced_path(target))
-
     def create(self, relative: str, data: bytes) -> None:
         """Create a small file, or raise FileExistsError if it exists.
 

@@ -13,20 +13,18 @@ from contextlib import suppress
 from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import PARTS
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 
 _NAME = re.compile(r"current\.[0-9]{5,}\.[0-9a-f]{12}\.parquet")
 NOTICE = "read-this-table-through-catalog.sql.parquet"
 """A text file that replaces the links, so that readers fail with its name instead of wrong rows."""
 _NOTICE_TEXT = b"This folder cannot be read as a table. Use the views of WORKSPACE/catalog.sql.\n"
-_TOO_LARGE_TO_COPY = (Tables.FRAMES, Tables.DOCUMENTS, Tables.FEATURES, Tables.TOKENS)
 
 
 def link_current_parts(storage: Storage, table: str, record: TableRecord | None) -> None:
     """Make the links in a table's folder point to the parts of its current version.
 
-    Stores without symbolic links get copies instead. The largest kinds of tables then get `NOTICE`.
+    A store without symbolic links gets `NOTICE` instead, because copies would double its size.
     ``record`` is None for a hidden or incomplete table, which then also gets it.
     """
     parts = record.parts if record else ()
@@ -45,23 +43,16 @@ def link_current_parts(storage: Storage, table: str, record: TableRecord | None)
     # Without the notice, pandas would read a hidden or incomplete table as an empty one.
     lacks_links = record is None and PARTS in names
     for name in sorted(targets_by_link.keys() - existing_links):
-        target = targets_by_link[name]
-        if storage.is_local and _link(target, storage.path(f"{table}/{name}")):
-            continue
-        if parse_table(table).kind in _TOO_LARGE_TO_COPY:
+        if not storage.is_local or not _link(
+            targets_by_link[name], storage.path(f"{table}/{name}")
+        ):
             lacks_links = True
-        else:
-            storage.copy(f"{table}/{target}", f"{table}/{name}")
+            break
 
     if lacks_links and NOTICE not in names:
         storage.write(f"{table}/{NOTICE}", _NOTICE_TEXT)
     elif NOTICE in names and not lacks_links:
         _remove(storage, f"{table}/{NOTICE}")
-
-
-def is_current_file(path: str) -> bool:
-    """Return whether a path names a link or copy that `link_current_parts` has created."""
-    return bool(_NAME.fullmatch(path.rpartition("/")[2]))
 
 
 def _remove(storage: Storage, path: str) -> None:

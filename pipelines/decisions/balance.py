@@ -16,10 +16,12 @@ from fractions import Fraction
 from typing import NamedTuple
 
 import duckdb
+import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
+from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,34 +209,33 @@ def target_repeats(balance: Balance, counts: Mapping[str, int]) -> dict[str, int
     return repeats
 
 
-def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -> None:
+def prepare_quota(
+    con: duckdb.DuckDBPyConnection, scan: Scan, max_rows: int, balance: Balance
+) -> None:
     """Create the temporary table ``quota``, with one row per topic, which `repeats_sql` reads.
 
-    ``rows`` is a query for the topic and sample_id of all rows that have passed the rules.
+    ``scan`` covers the rows that have passed the rules, of which there are at most ``max_rows``.
+    Their ``value`` is the random number `Balance.u`.
     """
-    rows = f"SELECT topic, sample_id FROM ({rows}) WHERE topic IS NOT NULL"
-    counts = con.execute(f"SELECT topic, count(*) FROM ({rows}) GROUP BY topic").fetchall()
-    con.execute(
-        "CREATE OR REPLACE TEMP TABLE wanted "
-        "(topic VARCHAR, repeats INTEGER, rate DOUBLE, num_more BIGINT)"
-    )
-    quota_by_topic = quotas(balance, dict(counts))
-    values = [(topic, *quota) for topic, quota in sorted(quota_by_topic.items())]
-    if values:
-        con.executemany("INSERT INTO wanted VALUES (?, ?, ?, ?)", values)
+    quota_by_topic: dict[str, Quota] = {}
 
-    # Rows are ordered by their random number `u`. (last_u, last_id) is the last row that may get an
-    # extra repeat. It is NULL if the topic has no limit, or fewer rows than its limit.
-    con.execute(
-        "CREATE OR REPLACE TEMP TABLE quota AS "
-        "SELECT w.topic, w.repeats, w.rate, r.u AS last_u, r.sample_id AS last_id "
-        "FROM wanted AS w LEFT JOIN ("
-        f"SELECT topic, {balance.u} AS u, sample_id FROM ({rows}) "
-        "JOIN wanted USING (topic) WHERE num_more > 0 "
-        # Keep each topic's row at position `num_more` in the random order, which is its cut-off.
-        "QUALIFY row_number() OVER (PARTITION BY topic ORDER BY u, sample_id) = num_more"
-        ") AS r USING (topic)"
-    )
+    def choose_ranks(counts: Mapping[str, int]) -> dict[str, int]:
+        """Return the rank of the last row that may get an extra repeat, if a topic has a limit."""
+        quota_by_topic.update(quotas(balance, counts))
+        limits = {topic: quota.num_more or 0 for topic, quota in quota_by_topic.items()}
+        return {topic: limit for topic, limit in limits.items() if 0 < limit <= counts[topic]}
+
+    con.register("last_rows", find_ranked_rows(con, scan, max_rows, choose_ranks))
+    rows = [{"topic": topic, **quota._asdict()} for topic, quota in quota_by_topic.items()]
+    schema = pa.schema({"topic": pa.string(), "repeats": pa.int32(), "rate": pa.float64()})
+    con.register("wanted", pa.Table.from_pylist(rows, schema))
+    con.execute("""
+        CREATE OR REPLACE TEMP TABLE quota AS
+        SELECT topic, repeats, rate, value AS last_u, sample_id AS last_id
+        FROM wanted LEFT JOIN last_rows USING (topic)
+    """)
+    con.unregister("last_rows")
+    con.unregister("wanted")
 
 
 def repeats_sql(balance: Balance) -> str:

@@ -4,8 +4,8 @@ Rules apply in order. A rule with ``top`` keeps the best fraction of the rows th
 earlier rules. NULL fails a rule with the reason `<rule>:missing`. Afterwards, topics are balanced.
 A person's overrides outrank both, but they clear no error and move no cut-off.
 
-The first pass over the parts computes the *cut-offs* ("cuts"), which depend on all rows: the
-quantiles of ``top`` rules, and the topic quotas. The second pass applies them to each part.
+The first passes over the parts compute the *cut-offs* ("cuts"), which depend on all rows: the
+quantiles of ``top`` rules, and the topic quotas (see `ranks`). The last pass applies them.
 
 A part's fingerprint covers its inputs, the cut-offs, and the duplicate columns that rules read. If
 it is unchanged, the part is not recomputed. A recomputed part with the same result keeps its
@@ -16,10 +16,10 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, ClassVar, Literal, TypeVar
 
@@ -48,6 +48,7 @@ from nextscale.pipelines.decisions.columns import (
     scores_and_topic_sql,
     scores_sql,
 )
+from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule, failure_sql
 from nextscale.pipelines.decisions.values import VERSION, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -354,42 +355,67 @@ def prepare_cuts(
         For each rule, an SQL expression over the columns of `scores_sql`. It gives the reason for a
         rejection, or NULL if the row passes.
     """
-    cuts = {
-        number: f"cut_{number}" for number, rule in enumerate(config.rules) if rule.top is not None
-    }
-    if cuts or config.balance:
-        _collect_cut_inputs(con, storage, parts, config)  # Creates the table `judged`.
+    max_rows = sum(part.num_rows for part in parts)
+    cuts: list[str] = []
+    failures: list[str] = []
 
-    # Each quantile is taken among the rows that pass all earlier rules. In the table `judged`,
-    # `first_failed` is the index of the first `keep` rule that a row fails. `passed` accumulates
-    # the conditions of the earlier `top` rules.
-    passed = "true"
-    for number, cut in cuts.items():
-        rule = config.rules[number]
-        scored = (
-            f"SELECT score_{number} AS score, sample_id FROM judged "
-            f"WHERE {passed} AND first_failed > {number} AND score IS NOT NULL"
-        )
-        [(total,)] = con.execute(f"SELECT count(*) FROM ({scored})").fetchall()
-        # The rank of the last kept row. Fractions are exact: 0.07 of 100 rows is 7, not 8.
-        last = max(math.ceil(Fraction(str(rule.top)) * total), 1) - 1
-        # Only the scores are sorted. Ids are sorted only for the rows that tie with the last row.
-        con.execute(
-            f"CREATE OR REPLACE TEMP TABLE {cut} AS "
-            f"WITH scored AS NOT MATERIALIZED ({scored}), "
-            f"bound AS (SELECT score FROM scored ORDER BY score DESC LIMIT 1 OFFSET {last}), "
-            "above AS (SELECT count(*) FROM scored WHERE score > (FROM bound)) "
-            "SELECT score, sample_id FROM scored WHERE score = (FROM bound) "
-            f"ORDER BY sample_id LIMIT 1 OFFSET ({last} - (FROM above))"
-        )
-        failure = failure_sql(replace(rule, by=f"score_{number}"), cut)
-        passed += f" AND ({failure}) IS NULL"
+    def scan_passed(topic: str, value: str) -> Scan:
+        """Return the scan over the rows that have passed the rules so far."""
+        passed = " AND ".join(f"({sql}) IS NULL" for sql in ("error", *failures))
+        columns = f"{topic} AS topic, {value} AS value, sample_id"
+        return partial(_scan_parts, con, storage, parts, columns, passed, cuts)
+
+    for number, rule in enumerate(config.rules):
+        cut = None
+        if rule.top is not None:
+            cut = f"cut_{number}"
+            scan = scan_passed("''", value_sql(rule.expression))
+            choose_ranks = partial(_rank_of_last_kept, rule.top)
+            last_row = find_ranked_rows(con, scan, max_rows, choose_ranks, is_descending=True)
+            con.register("last_row", last_row)
+            con.execute(
+                f"CREATE OR REPLACE TEMP TABLE {cut} AS "
+                "SELECT value AS score, sample_id FROM last_row"
+            )
+            con.unregister("last_row")
+            cuts.append(cut)
+        failures.append(failure_sql(rule, cut))
 
     if config.balance:
-        rows = f"SELECT topic, sample_id FROM judged WHERE {passed}"
-        prepare_quota(con, f"{rows} AND first_failed = {len(config.rules)}", config.balance)
-    con.execute("DROP TABLE IF EXISTS judged")
-    return [failure_sql(rule, cuts.get(number)) for number, rule in enumerate(config.rules)]
+        prepare_quota(con, scan_passed(config.topic, config.balance.u), max_rows, config.balance)
+    return failures
+
+
+def _rank_of_last_kept(fraction: float, counts: Mapping[str, int]) -> dict[str, int]:
+    """Return how many rows a ``top`` rule keeps. 0.07 of 100 rows is exactly 7, and not 8."""
+    exact = Fraction(str(fraction))
+    return {topic: max(1, math.ceil(exact * count)) for topic, count in counts.items()}
+
+
+def _scan_parts(
+    con: duckdb.DuckDBPyConnection,
+    storage: Storage,
+    parts: tuple[ScoredPart, ...],
+    columns: str,
+    condition: str,
+    cuts: Sequence[str],
+    query: str,
+    tables: Mapping[str, pa.Table],
+) -> Iterator[pa.Table]:
+    """Implement `Scan` for some ``columns`` of the rows that meet a condition with the ``cuts``."""
+
+    def query_of(part: ScoredPart) -> str:
+        rows = f"SELECT {columns} FROM ({scores_sql(storage, (part,))}) WHERE {condition}"
+        return (
+            f"WITH ranked AS (FROM ({rows}) WHERE topic IS NOT NULL AND value IS NOT NULL) {query}"
+        )
+
+    for name, rows in tables.items():
+        con.register(name, rows)
+    queries = ((query_of(part),) for part in parts)
+    yield from _map_parts(con, storage, _fetch, queries, parts, [*cuts, *tables])
+    for name in tables:
+        con.unregister(name)
 
 
 def read_cuts(con: duckdb.DuckDBPyConnection, config: Decide) -> dict[str, Any]:
@@ -439,50 +465,6 @@ def restore_cuts(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str,
         topic = row[0]
         con.execute("DELETE FROM quota WHERE topic = ?", [topic])
         con.execute("INSERT INTO quota VALUES (?, ?, ?, ?, ?)", row)
-
-
-def _collect_cut_inputs(
-    con: duckdb.DuckDBPyConnection, storage: Storage, parts: tuple[ScoredPart, ...], config: Decide
-) -> None:
-    """Create the temporary table ``judged``, from which quantiles and topic quotas are computed.
-
-    Each row has its sample_id, its topic if topics are balanced, and ``score_<n>`` for each ``top``
-    rule n. ``first_failed`` is the index of the first ``keep`` rule that the row fails, or the
-    number of rules if it fails none. Rows that fail before the first ``top`` rule affect no
-    cut-off, and are left out. The table is filled part by part, and may spill to disk.
-    """
-    rules = config.rules
-    quantile_rules = [number for number, rule in enumerate(rules) if rule.top is not None]
-    first_quantile = min(quantile_rules, default=len(rules))
-
-    filters = ["error IS NULL"]
-    cases = []
-    for number, rule in enumerate(rules):
-        if rule.top is not None:
-            continue
-        failure = failure_sql(rule, cut=None)
-        if number < first_quantile:
-            filters.append(f"({failure}) IS NULL")
-        else:
-            cases.append(f"WHEN ({failure}) IS NOT NULL THEN {number}")
-    passed = " AND ".join(filters)
-    first_failed = f"CASE {' '.join(cases)} ELSE {len(rules)} END" if cases else str(len(rules))
-
-    columns = ["sample_id", f"{first_failed} AS first_failed"]
-    for number in quantile_rules:
-        columns.append(f"{value_sql(rules[number].expression)} AS score_{number}")
-    if config.balance:
-        columns.append(f"{config.topic} AS topic")
-
-    queries = (
-        (f"SELECT {', '.join(columns)} FROM ({scores_sql(storage, (part,))}) WHERE {passed}",)
-        for part in parts
-    )
-    for number, rows in enumerate(_map_parts(con, storage, _fetch, queries, parts)):
-        into = "INSERT INTO judged" if number else "CREATE OR REPLACE TEMP TABLE judged AS"
-        con.register("judged_part", rows)
-        con.execute(f"{into} FROM judged_part")
-        con.unregister("judged_part")
 
 
 def decisions_sql(

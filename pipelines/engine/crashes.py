@@ -14,6 +14,7 @@ batches.
 
 from collections import Counter
 from collections.abc import Hashable
+from itertools import islice
 from typing import Any
 
 from nextscale.infra.errors import WorkerError
@@ -78,8 +79,8 @@ class Rounds:
         self.excess = {"postponed": 0, "too large": 0}
         self.limits = dict.fromkeys(self.excess, num_workers + SPARE_CRASHES)
 
-    def start(self) -> list[dict[str, Any]]:
-        """Return the units for the next round.
+    def start(self, max_units: int | None, max_watched: int) -> list[dict[str, Any]]:
+        """Return up to ``max_units`` units for the next round, or ``max_watched`` watched ones.
 
         Units that were postponed after crashes run when no others wait, or when `add` has switched
         to them early. Their round is *watched*: it splits crashing batches to find the cause.
@@ -87,7 +88,8 @@ class Rounds:
         self.is_watched = bool(self.postponed) and (self.is_watched or not self.waiting)
         queue = self.postponed if self.is_watched else self.waiting
         settings = {"batch_rows": self.batch_rows, "is_watched": self.is_watched}
-        return [unit | settings for unit in queue.values()]
+        units = islice(queue.values(), max_watched if self.is_watched else max_units)
+        return [unit | settings for unit in units]
 
     def add(self, summary: dict[str, Any], units_per_task: int) -> bool:
         """Register the summary of a returned unit, and return whether to end the round early.

@@ -9,13 +9,15 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.store.fence import Fence, call_fenced, current_fences
+from nextscale.pipelines.engine.session import start_ray, uses_ray
+from nextscale.pipelines.engine.tasks import parallel_map
 
 GROUP_KEY = "group_key"
 """The integer column by which `map_groups` brings rows together."""
@@ -26,6 +28,7 @@ PARTITIONS_PER_CPU = 4  # Ray hashes groups to partitions, so these are of unequ
 # The driver keeps an object for each pair of tasks on both sides of a shuffle.
 MAX_SHUFFLE_TASKS = 1024
 
+T = TypeVar("T")
 Rows = list[Any]
 TableFunction = Callable[[pa.Table], pa.Table]
 # A function that only reads may yield several tables, so that a task never holds all its rows.
@@ -67,6 +70,10 @@ class Loop:
     def collect(self, rows: Rows) -> list[dict[str, Any]]:
         """Return a few rows to the caller, in any order."""
         return [row for table in rows for row in table.to_pylist()]
+
+    def collect_tables(self, rows: Rows) -> list[pa.Table]:
+        """Return the rows to the caller as Arrow tables, in any order."""
+        return rows
 
 
 @dataclass(frozen=True)
@@ -111,10 +118,12 @@ class RayData:
         return sum(dataset.count() for dataset in rows)
 
     def collect(self, rows: Rows) -> list[dict[str, Any]]:
+        return [row for table in self.collect_tables(rows) for row in table.to_pylist()]
+
+    def collect_tables(self, rows: Rows) -> list[pa.Table]:
         import ray
 
-        references = [reference for dataset in rows for reference in dataset.to_arrow_refs()]
-        return [row for table in ray.get(references) for row in table.to_pylist()]
+        return ray.get([reference for dataset in rows for reference in dataset.to_arrow_refs()])
 
     def _configure(self, datasets: Rows) -> Any:
         """Return one dataset with all rows, whose blocks and shuffle inputs fit into a task."""
@@ -124,17 +133,31 @@ class RayData:
         dataset.context.shuffle_input_batch_bytes = 2 * self.task_bytes
         return dataset
 
-    def _as_task(self, function: TableFunction, named: Any) -> Callable[..., Iterator[pa.Table]]:
+    def _as_task(self, function: Any, named: Any) -> Callable[..., Iterator[pa.Table]]:
         """Return a fenced function for Ray Data, whose dashboard shows the name of ``named``."""
+        from nextscale.pipelines.engine.paged import Paged
+
+        paged = Paged(function)  # Its arguments may list all parts of a table.
 
         def task(table: pa.Table) -> Iterator[pa.Table]:
-            yield from _iterate_tables([call_fenced(self.fences, function, table)])
+            yield from _iterate_tables([call_fenced(self.fences, paged.load(), table)])
 
         task.__name__ = getattr(named, "func", named).__name__
         return task
 
 
 Dataflow = Loop | RayData
+
+
+def run_dataflow(algorithm: Callable[[Dataflow], T], task_bytes: int, *, is_large: bool) -> T:
+    """Run an algorithm on Ray Data if its data are large and Ray may start, or else in a loop."""
+    if is_large:
+        start_ray()
+    if is_large and uses_ray():
+        return algorithm(RayData(task_bytes))
+    # On a cluster, this single task runs in a worker instead of the driver.
+    [result] = parallel_map(algorithm, [(Loop(task_bytes),)])
+    return result
 
 
 def _with_rows(results: Iterable[pa.Table | Iterator[pa.Table]]) -> Rows:

@@ -5,15 +5,16 @@ One streaming dataset runs over the units that are not committed yet. Each row o
     without GPUs:  from_items(units) -> tasks: load, operators, write
     with GPUs:     from_items(units) -> tasks: load, prepare -> GPU actors: infer -> actors: write
 
-With GPUs, a Ray Data block is one unit. Ray Data pauses the first stage when its part of the object
-store is full, and recomputes a block if its process or node dies. Only the last stage writes.
+With GPUs, a Ray Data block is the output of one task: a large unit, or several small ones. Ray Data
+pauses the first stage when its part of the object store is full, and recomputes a block if its
+process or node dies. Only the last stage writes, with a file for each unit.
 
 Workers read and write the data themselves. Only summaries return to the driver, when their task
 ends. Finished batches are reported to an actor, the `Board`. `crashes` describes what happens if
 processes die.
 
 Functions receive the job as an object reference inside a list, because Ray would replace a bare
-reference by its value in every call.
+reference by its value in every call. A worker only unpickles the parts that it uses (`paged`).
 """
 
 import logging
@@ -32,6 +33,7 @@ import pyarrow as pa
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.infra.networks.memory import limit_batch_rows, max_batch_rows, release_models
 from nextscale.infra.plugins import code_versions, require_versions
@@ -43,19 +45,23 @@ from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
 from nextscale.pipelines.engine.dataflow import without_deprecation
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.metrics import PhaseMetrics
+from nextscale.pipelines.engine.paged import Paged
 from nextscale.pipelines.engine.pool import unit_amounts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.sizing import SizedPool, sum_model_gb
-from nextscale.pipelines.engine.workers import SIDE_TASKS, Summary, Units, Work
+from nextscale.pipelines.engine.workers import MAX_TASK_S, SIDE_TASKS, Summary, Units, Work
 from nextscale.pipelines.engine.zero_copy import from_column, to_column
 
 logger = logging.getLogger(__name__)
 
 # A worker runs its units in about this many tasks, because each costs the driver some milliseconds.
 TASKS_PER_WORKER = 64
-# One Ray dataset has at most this many units per GPU worker, because the driver keeps a block for
-# each unit.
-MAX_STAGED_UNITS = 4096
+# One Ray dataset has at most this many tasks per GPU worker, because the driver keeps their blocks.
+MAX_STAGED_TASKS = 4096
+# Each block costs the driver tens of milliseconds, so small units share one up to these limits.
+BLOCK_ROWS = 128
+MAX_BLOCK_BYTES = 300 << 20
+BLOCKS_PER_WORKER = 2  # A small run has smaller blocks, so that its stages overlap.
 # How often Ray retries a task. Workers handle the crashes that their units cause, so the limits
 # only matter for other crashes.
 MAX_RETRIES = 10
@@ -98,7 +104,7 @@ def run_on_ray(
 
     # Workers use these versions to check that they have loaded the same custom code as the driver.
     versions = code_versions(code_of(job.phase.all_operators))
-    reference = ray.put((jobs, board, phase_id, versions))
+    reference = ray.put((Paged(jobs), board, phase_id, versions))
     with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_INTERVAL_S):
         for summary in _summaries(job, reference, units, sized):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
@@ -120,19 +126,24 @@ def _summaries(
     num_workers = sized.workers
     rounds = Rounds(job, units, num_workers)
     num_lost_rounds = 0
+    max_block_units = _units_per_block(sized, units) if sized.cpu_workers else 1
 
     while rounds.waiting or rounds.postponed:
-        round_units = rounds.start()
         # With GPUs, units pass through separate CPU and GPU stages. After crashes, one process runs
         # all stages instead, which reveals the crashing row and needs less memory.
         has_shrunk_batches = rounds.batch_rows != pool.batch_rows  # Crashes shrink the batches.
-        is_staged = sized.cpu_workers and not has_shrunk_batches
-        make_dataset = _staged_dataset if is_staged and not rounds.is_watched else _dataset
-        if is_staged or rounds.is_watched:
-            round_units = round_units[: MAX_STAGED_UNITS * num_workers]
-        units_per_task = len(round_units) // _count_tasks(sized, round_units)
-        if is_staged:
-            units_per_task = _units_per_batch(sized, round_units)
+        is_staged = bool(sized.cpu_workers) and not has_shrunk_batches
+        max_tasks = MAX_STAGED_TASKS * num_workers
+        round_units = rounds.start(max_tasks * max_block_units if is_staged else None, max_tasks)
+        make_dataset: Callable[..., ray.data.Dataset] = _dataset
+        num_tasks = _count_tasks(sized, round_units)
+        units_per_task = len(round_units) // num_tasks
+        if is_staged and not rounds.is_watched:
+            num_tasks = _count_blocks(sized, round_units, max_block_units)
+            make_dataset = partial(_staged_dataset, num_blocks=num_tasks)
+            units_per_task = max(
+                _units_per_batch(sized, round_units), len(round_units) // num_tasks
+            )
         if rounds.is_watched:
             logger.warning(
                 f"  {table:<28} workers died: repeating {len(round_units):,} of the units"
@@ -151,6 +162,10 @@ def _summaries(
                 has_many_crashes = rounds.add(summary, units_per_task)
                 if has_many_crashes:
                     break
+            else:
+                num_left = sum(unit["number"] in rounds.waiting for unit in round_units)
+                if num_left:  # Tasks have ended early, so the next ones get only as many units.
+                    max_block_units = max(1, round((len(round_units) - num_left) / num_tasks))
         except CRASHES as error:
             num_lost_rounds += 1  # This counts the rounds that crashed since the last summary.
             if num_lost_rounds == MAX_LOST_ROUNDS:
@@ -191,24 +206,41 @@ def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.da
     return _map_actors(dataset, _run_units, job, counts, retries, **options)
 
 
-def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
+def _staged_dataset(
+    sized: SizedPool, reference: ray.ObjectRef, units: Units, num_blocks: int
+) -> ray.data.Dataset:
     """Return a Ray dataset that prepares units on CPUs, infers on GPUs, and writes on CPUs.
 
-    A block is one unit, so that Ray Data's backpressure limits how many are prepared in advance.
+    Ray Data's backpressure limits how many blocks are prepared in advance.
     """
     job = [reference]
-    dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=len(units))
+    dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=num_blocks)
+    # A repeated task must return as many blocks as before, so its output is never divided.
+    dataset.context.target_max_block_size = None
     dataset = _map_tasks(dataset, _prepare_units, job, sized, sized.pool.cpu_workers, MAX_RETRIES)
 
-    units_per_batch = _units_per_batch(sized, units)
+    units_per_batch = max(_units_per_batch(sized, units), len(units) // num_blocks)
     options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": units_per_batch}
-    counts = _count_actors(sized, sized.pool.workers, len(units))
+    counts = _count_actors(sized, sized.pool.workers, num_blocks)
     dataset = _map_actors(dataset, _infer_units, job, counts, MAX_RETRIES, **options)
 
     # The last stage uses actors, because Ray Data would keep some CPUs idle for tasks.
     max_writers = max(sized.workers, sized.cpu_workers // CPU_WORKERS_PER_WRITER)
-    counts = _count_actors(sized, max_writers, len(units))
-    return _map_actors(dataset, _finish_units, job, counts, MAX_RETRIES, num_cpus=0, batch_size=1)
+    counts = _count_actors(sized, max_writers, num_blocks)
+    options = {"num_cpus": 0, "batch_size": None}
+    return _map_actors(dataset, _finish_units, job, counts, MAX_RETRIES, **options)
+
+
+def _units_per_block(sized: SizedPool, units: Units) -> int:
+    """Return how many units of average size have `BLOCK_ROWS` rows, or fill a GPU batch."""
+    num_rows: int = sum(unit["num_rows"] for unit in units)
+    return max(BLOCK_ROWS * len(units) // max(1, num_rows), _units_per_batch(sized, units))
+
+
+def _count_blocks(sized: SizedPool, units: Units, max_block_units: int) -> int:
+    """Return the number of tasks among which `_staged_dataset` divides the units."""
+    min_blocks = min(len(units), BLOCKS_PER_WORKER * sized.cpu_workers)
+    return max(min_blocks, ceil_div(len(units), max_block_units))
 
 
 def _units_per_batch(sized: SizedPool, units: Units) -> int:
@@ -307,13 +339,27 @@ def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> It
 
 
 def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    """Run the CPU stage before the GPU: load and preprocess a unit, and return it pickled."""
-    works = []
-    for unit in units.to_pylist():
-        worker = _unit_worker(job[0], unit["source"])
-        with _attempt(worker, "prepare", unit) as keeps_crashing:
-            works.append(_postpone(unit) if keeps_crashing else worker.prepare(unit))
-    return _pickle(works)
+    """Run the CPU stage before the GPU: load and preprocess units, and return them pickled.
+
+    The task ends early if its block would be too large, or after `MAX_TASK_S`. The driver then
+    sends the remaining units again.
+    """
+    blocks = []
+    num_bytes = 0
+    deadline_s = time.monotonic() + MAX_TASK_S
+    for source, source_units in groupby(units.to_pylist(), lambda unit: unit["source"]):
+        worker = _unit_worker(job[0], source)
+        unit_list = list(source_units)
+        with _attempt(worker, "prepare", unit_list[0]) as keeps_crashing:
+            for unit in unit_list:
+                blocks.append(
+                    _pickle([_postpone(unit) if keeps_crashing else worker.prepare(unit)])
+                )
+                num_bytes += blocks[-1].nbytes
+                is_full = num_bytes + num_bytes / len(blocks) > MAX_BLOCK_BYTES
+                if is_full or time.monotonic() > deadline_s:
+                    return pa.concat_tables(blocks)
+    return pa.concat_tables(blocks)
 
 
 def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
@@ -331,12 +377,15 @@ def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
 
 
 def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    """Run the stage after the GPU: complete and write a pickled unit, and return its summary."""
-    summaries = []
-    for work in _unpickle(block):
-        worker = _unit_worker(job[0], work.unit["source"])
-        with _attempt(worker, "finish", work.unit) as keeps_crashing:
-            summaries.append(worker.finish(_postpone(work.unit) if keeps_crashing else work))
+    """Run the stage after the GPU: complete and write pickled units, and return their summaries."""
+    summaries: list[pa.Table] = []
+    for source, source_works in groupby(_unpickle(block), lambda work: work.unit["source"]):
+        worker = _unit_worker(job[0], source)
+        works = list(source_works)
+        with _attempt(worker, "finish", works[0].unit) as keeps_crashing:
+            if keeps_crashing:
+                works = [_postpone(work.unit) for work in works]
+            summaries += map(worker.finish, works)
     return pa.concat_tables(summaries)
 
 
@@ -377,7 +426,8 @@ def _start_phase(job: ray.ObjectRef) -> tuple[Sequence[Job], Any, str]:
     """
     # Our Slurm scripts block this signal on the head, but an operator's subprocesses may need it.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    jobs, board, phase_id, driver_code_versions = ray.get(job)
+    paged_jobs, board, phase_id, driver_code_versions = ray.get(job)
+    jobs = paged_jobs.load()
     # The workers of a notebook's session may have imported a module before it was edited.
     require_versions(driver_code_versions)
     if sum_model_gb(jobs[0].phase.all_operators):
@@ -422,7 +472,7 @@ def _unit_worker(job: ray.ObjectRef, source: int) -> workers.UnitWorker:
 @lru_cache(maxsize=1)
 def _fetch_job(job: ray.ObjectRef) -> Job:
     """Fetch a job from Ray's object store, so that each process unpickles it only once."""
-    fetched: Job = ray.get(job)
+    fetched: Job = ray.get(job).load()
     return fetched
 
 
@@ -433,7 +483,7 @@ def side_workers(job: Job) -> list[Callable[..., "Future[Any]"]]:
     """
     actors = _start_side_workers(*_session_id())
     # Without the list, Ray would replace the reference by the job in every call.
-    reference = [ray.put(job)] if actors else []
+    reference = [ray.put(Paged(job))] if actors else []
 
     def submit(actor: Any, work: Callable[..., Any], *arguments: Any) -> Any:
         return actor.run.remote(reference, work, *arguments).future()

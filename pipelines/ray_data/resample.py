@@ -1,8 +1,7 @@
 """Topic resampling of a Ray dataset, with the quotas of `decisions.balance`."""
 
 import logging
-import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import duckdb
@@ -11,8 +10,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import databases
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
 from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
 
@@ -21,7 +19,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-MEMORY_LIMIT = "512MB"  # DuckDB spills the ids and topics to the driver's disk above this size.
+_TOPICS = pa.schema({"topic": pa.string(), "sample_id": pa.string()})
 
 
 def resample(
@@ -76,17 +74,24 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
     def list_topics(batch: pa.Table) -> pa.Table:
         return _topics_of(batch, balance)
 
-    topics = dataset.map_batches(list_topics, batch_format="pyarrow", batch_size=None)
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        databases.open_database(Storage(folder), MEMORY_LIMIT) as con,
-    ):
-        con.execute("CREATE TABLE topics (topic VARCHAR, sample_id VARCHAR)")
-        with worker_errors(topics):
-            for batch in topics.iter_batches(batch_size=None, batch_format="pyarrow"):
-                con.from_arrow(batch).insert_into("topics")
-        prepare_quota(con, "FROM topics", balance)
+    def scan(query: str, tables: Mapping[str, pa.Table]) -> Iterator[pa.Table]:
+        ranked = f"SELECT *, {balance.u} AS value FROM topics WHERE topic IS NOT NULL"
 
+        def sample_topics(batch: pa.Table) -> pa.Table:
+            with connect_in_memory() as con:
+                for name, rows in {"topics": batch, **tables}.items():
+                    con.register(name, rows)
+                return con.sql(f"WITH ranked AS ({ranked}) {query}").to_arrow_table()
+
+        yield sample_topics(_TOPICS.empty_table())  # A dataset may have no batch at all.
+        samples = topics.map_batches(sample_topics, batch_format="pyarrow", batch_size=None)
+        yield from filter(len, samples.iter_batches(batch_size=None, batch_format="pyarrow"))
+
+    topics = dataset.map_batches(list_topics, batch_format="pyarrow", batch_size=None)
+    with worker_errors(topics):
+        topics = topics.materialize()
+    with connect_in_memory() as con:
+        prepare_quota(con, scan, topics.count(), balance)
         quota = con.sql("FROM quota").to_arrow_table()
         for topic in absent_topics(con, balance):
             logger.warning(f"  warning: resample names the topic `{topic}`, which no row has")
@@ -99,4 +104,4 @@ def _topics_of(batch: pa.Table, balance: Balance) -> pa.Table:
     ids = batch["sample_id"].cast(pa.string())
     is_usable = pc.and_(errors_of(batch).is_null(), ids.is_valid())
     topics = pc.if_else(is_usable, batch[balance.by].cast(pa.string()), None)
-    return pa.table({"topic": topics, "sample_id": ids})
+    return pa.table([topics, ids], _TOPICS)

@@ -25,7 +25,7 @@ from nextscale.infra.store.part_files import encode_part, part_file
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow, Loop, RayData
+from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow, run_dataflow
 from nextscale.pipelines.engine.pool import Retry, RunCosts, count_failed
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
@@ -35,9 +35,7 @@ from nextscale.pipelines.engine.row_inputs import (
     with_operators,
     write_row_inputs,
 )
-from nextscale.pipelines.engine.session import start_ray, uses_ray
 from nextscale.pipelines.engine.table import Table
-from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.annotations import BATCH_ROWS, read_notes, sample_key
 from nextscale.pipelines.sources.formats.numpy_arrays import arrays_version
 from nextscale.pipelines.sources.join import GROUP_BYTES, Join, empty_match
@@ -88,13 +86,8 @@ class JoinedTable(Table):
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         """Run the joins. Raises ConfigError for a damaged table, a repeated key, or no match."""
         started_s = time.time()
-        num_bytes = sum(map(self._estimate_bytes, self.joins))
-        if num_bytes > MAX_LOOP_BYTES:
-            start_ray()
-        if num_bytes > MAX_LOOP_BYTES and uses_ray():
-            outcome = self._write_parts(storage, RayData(GROUP_BYTES))
-        else:  # On a cluster, this single task runs in a worker instead of the driver.
-            [outcome] = parallel_map(self._write_parts, [(storage, Loop(GROUP_BYTES))])
+        is_large = sum(map(self._estimate_bytes, self.joins)) > MAX_LOOP_BYTES
+        outcome = run_dataflow(partial(self._write_parts, storage), GROUP_BYTES, is_large=is_large)
         if isinstance(outcome, ConfigError):
             raise outcome
 

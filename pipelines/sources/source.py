@@ -517,7 +517,7 @@ class Modality(ABC):
     image_names_in: Literal["uri", "files", "bytes"] | None = None
 
     # An SQL expression over samples and scores that gives the split key. Samples with the same
-    # split key are held out together.
+    # split key are held out together, and the turns of a session get the key of the first.
     split_key_sql = "sha256"
     # An SQL expression that lists the hashes of a sample's files, in addition to `sha256`.
     files_sql = "[]"

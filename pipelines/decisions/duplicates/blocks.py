@@ -8,9 +8,12 @@ A *row number* identifies a distinct row by its block and its position (`BLOCK_S
 """
 
 import io
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
+from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
@@ -69,7 +72,7 @@ class Job:
     memory_bytes: int  # The memory of each task.
     embedding_size: int = 0  # The length of the first embedding, if embeddings are the keys.
 
-    @property
+    @cached_property
     def num_rows(self) -> int:
         return sum(part.num_rows for part in self.parts)
 
@@ -82,6 +85,12 @@ class Job:
     def task_bytes(self) -> int:
         """The number of bytes that one task can receive within its memory limit."""
         return self.memory_bytes // MEMORY_PER_INPUT_BYTE
+
+    def blocks_of(self, part: int) -> range:
+        """Return the numbers of a part's blocks."""
+        part_of = attrgetter("part")
+        first = bisect_left(self.blocks, part, key=part_of)
+        return range(first, bisect_right(self.blocks, part, key=part_of))
 
     def path(self, content: str, block: int) -> str:
         """Return the path of a temporary file of a block, such as its "distinct" rows."""

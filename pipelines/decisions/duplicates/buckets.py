@@ -20,6 +20,7 @@ Hashes = NDArray[np.uint64]
 Integers = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
+NUM_SLOTS = 1 << 16
 NO_PAIRS: Integers = np.empty((2, 0), np.int64)
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio, for Knuth's multiplicative hashing.
 

@@ -7,7 +7,7 @@ the group of the next step. A table of links has the row numbers ``row`` and ``o
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -31,16 +31,6 @@ from nextscale.pipelines.engine.dataflow import GROUP_KEY
 
 MAX_LARGEST = 20  # The table's metadata lists this many of the largest groups.
 _GROUP_COLUMNS = ("group", "group_size", "group_captions")
-
-
-class Wave(NamedTuple):
-    """One of several shuffles, each of which takes some groups of a step with too many bytes."""
-
-    number: int
-    num_waves: int
-
-    def contains(self, group_keys: Integers) -> Mask:
-        return np.asarray(group_keys % self.num_waves == self.number)
 
 
 def _send(rows: pa.Table, group_keys: Integers) -> pa.Table:
@@ -69,14 +59,14 @@ def _to_links(pairs: Integers) -> pa.Table:
     return pa.table({"row": pairs[0], "other": pairs[1]})
 
 
-def create_entries(job: Job, wave: Wave, block: int) -> pa.Table:
+def create_entries(job: Job, block: int) -> pa.Table:
     """Return the entries of a block's distinct rows, addressed so that similar ones meet."""
     rows = index.read_keys(job, block)
     if not len(rows):
         return rows
     entries = job.search.create_entries(rows)
     group_keys = entries["slot"].to_numpy().astype(np.int64) % job.num_groups
-    return _send(entries, group_keys).filter(wave.contains(group_keys))
+    return _send(entries, group_keys)
 
 
 def link_entries(job: Job, entries: pa.Table) -> pa.Table:
@@ -102,13 +92,6 @@ def select_candidates(candidates: pa.Table) -> pa.Table:
     order = [("row", "ascending"), ("cosine_max", "descending"), ("other", "ascending")]
     links = distinct.sort_by(order).select(["row", "other"])
     return _send_to_blocks(links.filter(ranks_in_runs(links["row"].to_numpy()) < MAX_CANDIDATES))
-
-
-def select_wave(row_wave: Wave, other_wave: Wave, candidates: pa.Table) -> pa.Table:
-    """Return the candidates whose two blocks belong to the given waves."""
-    has_row = row_wave.contains(candidates["row"].to_numpy() >> BLOCK_SHIFT)
-    has_other = other_wave.contains(candidates["other"].to_numpy() >> BLOCK_SHIFT)
-    return candidates.filter(has_row & has_other)
 
 
 def attach_thumbnails(job: Job, candidates: pa.Table) -> pa.Table:
@@ -248,7 +231,7 @@ def write_part(
     part = job.parts[number]
     results = []
     known = []
-    for block in (block for block, place in enumerate(job.blocks) if place.part == number):
+    for block in job.blocks_of(number):
         distinct, is_linked = _assign_groups(job, block, groups)
         members = job.storage.read_table(job.path("members", block))
         rows = distinct.take(members["position"]).append_column("sample_id", members["sample_id"])

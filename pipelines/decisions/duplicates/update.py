@@ -8,32 +8,39 @@
 6. write: The results are grouped by part. A part with unchanged content keeps its file.
 
 The functions of the tasks are in `steps`. A large dataset runs them on Ray Data, and a small one in
-a loop (see `engine.dataflow`). A step that would shuffle too much at once runs in *waves*. The only
-group that can grow with the dataset has the row numbers of one giant linked set. An interrupted
-search keeps the files of step 1, and repeats the other steps.
+a loop (see `engine.dataflow`). A step that would shuffle too much at once sends its rows through
+files in the workspace (see `engine.exchange`), so each block is read a fixed number of times. The
+only group that can grow with the dataset has the row numbers of one giant linked set. An
+interrupted search keeps the files of step 1, and repeats the other steps.
 """
 
 import json
 import logging
-import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import product
 from typing import Any
 
 import pyarrow as pa
 
 from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.decisions.duplicates import steps
-from nextscale.pipelines.decisions.duplicates.blocks import Job, write_distinct
+from nextscale.pipelines.decisions.duplicates.blocks import BLOCK_SHIFT, Job, write_distinct
+from nextscale.pipelines.decisions.duplicates.buckets import NUM_SLOTS
 from nextscale.pipelines.decisions.duplicates.crops import CANDIDATE_BYTES, CandidateSearch
 from nextscale.pipelines.decisions.duplicates.index import Index, assign_all_clusters
-from nextscale.pipelines.decisions.duplicates.steps import Wave
-from nextscale.pipelines.engine.dataflow import Dataflow, Loop, RayData, Rows
-from nextscale.pipelines.engine.session import start_ray, uses_ray
-from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.engine.dataflow import (
+    GROUP_KEY,
+    Dataflow,
+    Loop,
+    RayData,
+    Rows,
+    TableFunction,
+    run_dataflow,
+)
+from nextscale.pipelines.engine.exchange import gather_groups, write_run
 
 logger = logging.getLogger(__name__)
 
@@ -51,13 +58,7 @@ class Result:
 def find_duplicates(job: Job, index: Index | None) -> Result:
     """Find the duplicate groups and write the table's parts. Only embeddings have an ``index``."""
     is_large = job.num_rows * job.search.row_bytes > MAX_LOOP_BYTES
-    if is_large:
-        start_ray()
-    if is_large and uses_ray():
-        return _run_steps(job, index, RayData(job.task_bytes))
-    # On a cluster, this single task runs in a worker instead of the driver.
-    [result] = parallel_map(_run_steps, [(job, index, Loop(job.task_bytes))])
-    return result
+    return run_dataflow(partial(_run_steps, job, index), job.task_bytes, is_large=is_large)
 
 
 def _run_steps(job: Job, index: Index | None, flow: Dataflow) -> Result:
@@ -93,32 +94,70 @@ def _run_steps(job: Job, index: Index | None, flow: Dataflow) -> Result:
     return Result(parts, steps.summarize(summaries) | {"searched": num_queries}, index)
 
 
-def _create_waves(num_waves: int) -> list[Wave]:
-    return [Wave(number, num_waves) for number in range(num_waves)]
-
-
 def _map_entries(job: Job, function: Callable[..., pa.Table], flow: Dataflow) -> Rows:
     """Return the rows of ``function(job, entries)`` for each group of similar entries."""
-    results = []
-    for wave in _create_waves(ceil_div(job.num_rows * job.search.row_bytes, flow.shuffle_bytes)):
-        entries = flow.map_numbers(partial(steps.create_entries, job, wave), range(len(job.blocks)))
-        results += flow.map_groups(partial(function, job), entries)
-        del entries  # The next wave needs their space.
-    return results
+    num_bytes = job.num_rows * job.search.row_bytes
+    shuffle = _Shuffle.for_bytes(job, flow, "entries", num_bytes, min(job.num_groups, NUM_SLOTS))
+    create = shuffle.sending(partial(steps.create_entries, job))
+    entries = flow.map_numbers(create, range(len(job.blocks)))
+    return shuffle.map_groups(flow, partial(function, job), entries)
 
 
 def _confirm(job: Job, candidates: Rows, flow: Dataflow) -> Rows:
     """Return the links among the candidates that their thumbnails confirm."""
-    num_shuffles = flow.count(candidates) * CANDIDATE_BYTES / flow.shuffle_bytes
-    # Dividing both sides of the pairs reads each thumbnail far less often than dividing one side.
-    waves = _create_waves(math.ceil(num_shuffles**0.5))
-    links = []
-    for row_wave, other_wave in product(waves, repeat=2):
-        pairs = flow.map_tables(partial(steps.select_wave, row_wave, other_wave), candidates)
-        pairs = flow.map_groups(partial(steps.attach_thumbnails, job), pairs)
-        links += flow.map_groups(partial(steps.confirm_candidates, job), pairs)
-        del pairs  # The next wave needs their space.
-    return links
+    num_bytes = flow.count(candidates) * CANDIDATE_BYTES
+    shuffle = _Shuffle.for_bytes(job, flow, "pairs", num_bytes, len(job.blocks))
+    pairs = flow.map_groups(shuffle.sending(partial(steps.attach_thumbnails, job)), candidates)
+    return shuffle.map_groups(flow, partial(steps.confirm_candidates, job), pairs)
+
+
+@dataclass(frozen=True)
+class _Shuffle:
+    """Brings the rows that tasks create from blocks to their groups, through files if necessary."""
+
+    storage: Storage
+    folder: str
+    num_sections: int  # Each has several groups. With 0, the dataflow holds all rows itself.
+
+    @classmethod
+    def for_bytes(
+        cls, job: Job, flow: Dataflow, name: str, num_bytes: int, num_groups: int
+    ) -> "_Shuffle":
+        """Plan the shuffle ``name``. Its files stay until the end, as Ray may repeat a task."""
+        folder = f"{job.table}/_units/{job.name}/{name}"
+        if num_bytes <= flow.shuffle_bytes:
+            return cls(job.storage, folder, 0)
+        job.storage.remove(folder)  # An interrupted run may have used other sections.
+        return cls(job.storage, folder, min(num_groups, ceil_div(num_bytes, job.task_bytes)))
+
+    def sending(self, create: Callable[[Any], pa.Table]) -> Callable[[Any], pa.Table]:
+        """Wrap a task whose rows have a `GROUP_KEY`, and whose column ``row`` is of one block."""
+        if not self.num_sections:
+            return create
+
+        def write_block(argument: Any) -> pa.Table:
+            rows = create(argument)
+            if not len(rows):
+                return rows
+            path = f"{self.folder}/runs/{rows['row'][0].as_py() >> BLOCK_SHIFT:06d}"
+            sections = rows[GROUP_KEY].to_numpy() % self.num_sections
+            write_run(self.storage, path, rows, sections, self.num_sections)
+            return pa.table({"run": [path]})
+
+        return write_block
+
+    def map_groups(self, flow: Dataflow, function: TableFunction, sent: Rows) -> Rows:
+        """Return `Dataflow.map_groups` for the results of the tasks from `sending`."""
+        if not self.num_sections:
+            return flow.map_groups(function, sent)
+        runs = sorted(row["run"] for row in flow.collect(sent))
+        sections = tuple(gather_groups(self.storage, self.folder, runs, self.num_sections))
+
+        def read_section(number: int) -> Iterator[pa.Table]:
+            rows = sections[number].read(self.storage)
+            return iter(Loop(flow.task_bytes).map_groups(function, [] if rows is None else [rows]))
+
+        return flow.map_numbers(read_section, range(len(sections)))
 
 
 def connect(links: Rows, flow: Dataflow) -> Rows:

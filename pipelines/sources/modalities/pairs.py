@@ -27,7 +27,6 @@ from nextscale.pipelines.sources.source import (
     Source,
 )
 
-_FIRST_TURN = 'OVER (PARTITION BY coalesce("group", sample_id) ORDER BY turn)'
 # The instruction, without differences in case, white space and a final full stop.
 _INSTRUCTION = r"trim(regexp_replace(lower(coalesce(caption, '')), '\s+', ' ', 'g'), ' .')"
 MAX_INPUTS = 3  # A preview shows at most this many input images.
@@ -57,7 +56,7 @@ class Pairs(Modality):
     )
     is_image = True
     image_names_in = "files"
-    split_key_sql = f"first(input_sha256) {_FIRST_TURN}"
+    split_key_sql = "input_sha256"
     files_sql = "input_hashes"
 
     def copy_keys(self) -> dict[str, str]:

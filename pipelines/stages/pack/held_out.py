@@ -11,10 +11,12 @@ and a new key takes over the draw of a remembered key in its group of duplicates
 
 A sample that has a file or a group of duplicates in common with a validation sample is *related*.
 Related samples would leak validation data, so they are in neither training nor validation packs.
+
+`split_roles` has the algorithm.
 """
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -22,13 +24,11 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import HELD_OUT, digest, uniform_sql
-from nextscale.infra.sql import catalog, databases
-from nextscale.infra.sql.queries import scan, scan_files
-from nextscale.infra.store.part_files import SUFFIX, encode
-from nextscale.infra.store.storage import Storage, content_digest
-from nextscale.infra.tables.names import DRAWS, Tables, parse_table
-from nextscale.infra.tables.own_files import own_parquet_files
+from nextscale.infra.schema import HELD_OUT, digest
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import connect_in_memory, literal, scan, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, fingerprint
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.table import is_up_to_date, load_existing, load_input, stored
@@ -37,32 +37,10 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import find_modality
 from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.stages.pack.selection import has_documents
+from nextscale.pipelines.stages.pack.split_roles import SplitPart, choose_roles
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 
 logger = logging.getLogger(__name__)
-
-# This differs from the seeds of balancing and inversion, so that their choices are independent.
-_SEED = 6_271
-MAX_SPLIT_KEYS = 100
-"""A file that occurs under more split keys than this, such as a logo, does not relate samples."""
-_DRAWS_PER_FILE = 1_000_000
-# If a group has several remembered draws, the highest wins, because it is the likeliest to have
-# been trained on. `own_draw` is the hash of a key, and also identifies it.
-_DRAW_NEW_KEYS = """
-    CREATE TEMP TABLE new_draws AS
-    WITH keys AS (
-        SELECT sample_id, own_draw, is_kept FROM links WHERE link = split_key
-    ), groups AS (
-        SELECT sample_id, link FROM links WHERE split_key IS NULL
-    ), group_draws AS (
-        SELECT link, max(draw) AS draw
-        FROM groups JOIN keys USING (sample_id) JOIN draws USING (own_draw) GROUP BY link
-    )
-    SELECT own_draw, coalesce(max(group_draws.draw), own_draw) AS draw
-    FROM keys ANTI JOIN draws USING (own_draw)
-    LEFT JOIN groups USING (sample_id) LEFT JOIN group_draws USING (link)
-    WHERE is_kept GROUP BY own_draw
-"""
 
 
 @dataclass(frozen=True)
@@ -108,80 +86,20 @@ class HeldOutTable(DriverTable):
         Raises:
             ConfigError: A custom split key is null for all samples.
         """
-        with databases.borrow(storage, *databases.machine_limits()) as con:
-            # This creates the SQL table `links` in `con`, which `_select_roles` reads.
-            _create_links(con, storage, self.splits)
-            _choose_samples(con, storage, self.table)
-            rows = _select_roles(con).cast(HELD_OUT)
-            digest_by_part = _digest_by_origin(con, storage, self.splits, rows)
-        record = write_rows(storage, self.table, self.fingerprint, rows)
-        return replace(record, metadata={**self.spec, HELD_OUT_VERSIONS: digest_by_part})
-
-
-def _create_links(
-    con: duckdb.DuckDBPyConnection, storage: Storage, splits: tuple[Split, ...]
-) -> None:
-    """Create the temporary table ``links``, in which an equal ``link`` connects related samples.
-
-    A sample has a row for its split key, for each of its files, and for each of its groups of
-    duplicates. The rows of groups have no ``split_key``. `_choose_samples` sets ``is_chosen``.
-    """
-    con.execute("""
-        CREATE TEMP TABLE links (
-            sample_id VARCHAR, split_key UBIGINT, link UBIGINT, own_draw DOUBLE, share DOUBLE,
-            is_kept BOOLEAN, is_chosen BOOLEAN DEFAULT false
-        )
-    """)
-    for split in splits:
-        _check_key(con, storage, split)
-        is_kept = "true"
-        for decisions in split.of_kind(Tables.DECISIONS):
-            kept = f"SELECT sample_id FROM {scan(storage, decisions)} WHERE status = 'kept'"
-            is_kept += f" AND sample_id IN ({kept})"
-
-        for query in _select_split_keys(con, storage, split):
-            con.execute(f"""
-                INSERT INTO links BY NAME
-                SELECT sample_id, hash(split_key) AS split_key, hash(file) AS link, own_draw,
-                    {split.share} AS share, is_kept
-                FROM (
-                    SELECT sample_id, split_key, {is_kept} AS is_kept,
-                        {uniform_sql("split_key", _SEED)} AS own_draw,
-                        unnest(list_distinct(list_append(files, split_key))) AS file
-                    FROM ({query})
-                )
-            """)
-
-        for duplicates in split.of_kind(Tables.DUPLICATES):
-            con.execute(
-                f"""INSERT INTO links BY NAME SELECT sample_id, hash($table || "group") AS link
-                FROM {scan(storage, duplicates)} WHERE group_size > 1""",
-                {"table": duplicates.table},
+        with databases.borrow(storage) as con:
+            for split in self.splits:
+                _check_key(con, storage, split)
+            parts = tuple(
+                part
+                for number, split in enumerate(self.splits)
+                for part in _list_parts(con, storage, split, number)
             )
+        roles = choose_roles(storage, self.table, self.fingerprint, parts)
 
-
-def _choose_samples(con: duckdb.DuckDBPyConnection, storage: Storage, table: str) -> None:
-    """Set ``is_chosen`` in the links of the validation samples, and remember the new draws.
-
-    The draws of all datasets and mixtures count, so that these agree about their common samples.
-    """
-    con.execute("CREATE TEMP TABLE draws (own_draw DOUBLE, draw DOUBLE)")
-    files = []
-    for other_table in catalog.table_paths(storage, {Tables.HELD_OUT}):
-        files += own_parquet_files(storage, f"{other_table}/{DRAWS}")
-    if files:
-        stored = scan_files(storage, files)
-        con.execute(f"INSERT INTO draws SELECT own_draw, max(draw) FROM {stored} GROUP BY ALL")
-
-    con.execute(_DRAW_NEW_KEYS)
-    for batch in con.sql("FROM new_draws ORDER BY ALL").to_arrow_reader(_DRAWS_PER_FILE):
-        data = encode(pa.Table.from_batches([batch]))
-        storage.write(f"{table}/{DRAWS}/{content_digest(data)}{SUFFIX}", data)
-    con.execute("INSERT INTO draws FROM new_draws")
-    con.execute("""
-        UPDATE links SET is_chosen = true FROM draws
-        WHERE links.own_draw = draws.own_draw AND is_kept AND draw < share
-    """)
+        rows = roles.group_by(HELD_OUT.names, use_threads=False).aggregate([]).cast(HELD_OUT)
+        record = write_rows(storage, self.table, self.fingerprint, rows)
+        metadata = {**self.spec, HELD_OUT_VERSIONS: _digest_by_origin(parts, roles)}
+        return replace(record, metadata=metadata)
 
 
 def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -> None:
@@ -200,44 +118,75 @@ def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -
         )
 
 
-def _select_split_keys(
-    con: duckdb.DuckDBPyConnection, storage: Storage, split: Split
-) -> Iterator[str]:
-    """Yield an SQL query for each source, with the columns sample_id, split_key and files.
-
-    Samples with the same split key are held out together. The key is the user's expression, or else
-    the modality's default (such as the video of a clip), or else the sample's id.
-
-    ``files`` identifies the files that the sample uses. A source without content hashes is skipped.
-    """
+def _list_parts(
+    con: duckdb.DuckDBPyConnection, storage: Storage, split: Split, dataset: int
+) -> Iterator[SplitPart]:
+    """Yield the parts of the dataset with a number, each with the query for its samples."""
+    decisions = [_scan_by_origin(storage, record) for record in split.of_kind(Tables.DECISIONS)]
+    duplicates = {
+        record.table: _scan_by_origin(storage, record)
+        for record in split.of_kind(Tables.DUPLICATES)
+    }
     for samples in split.of_kind(Tables.SAMPLES):
         if not samples.num_rows:
             continue
-        source = parse_table(samples.table).name
-        score_tables = [
-            scores
-            for scores in split.of_kind(Tables.SCORES)
-            if parse_table(scores.table).name == source
-        ]
-        sha256_table = next((table for table in score_tables if _has_hashes(table)), None)
-        if sha256_table is None:
-            logger.warning(
-                f"  note: dataset {split.dataset} has no scores, so its copies of held-out files "
-                "are not found: add a score group to its recipe"
-            )
-            continue
+        sha256_table = _find_hashes(split, samples)
+        keys = "NULL AS custom_key, NULL AS default_key, NULL AS files, false AS has_key"
+        if sha256_table is not None:
+            [(media,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
+            modality = find_modality(media)
+            keys = f"""
+                {value_sql(split.by) if split.by else "NULL"} AS custom_key,
+                {modality.split_key_sql} AS default_key,
+                list_append({modality.files_sql}::VARCHAR[], sha256) AS files, true AS has_key
+            """
 
-        first_sample = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()[0]
-        modality = find_modality(first_sample[0])
-        custom_key = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"
-        yield f"""
-            SELECT sample_id,
-                coalesce({custom_key}, {modality.split_key_sql}, sample_id) AS split_key,
-                list_append({modality.files_sql}::VARCHAR[], sha256) AS files
-            FROM {scan(storage, samples)} AS s
-            LEFT JOIN {scan(storage, sha256_table)} USING (sample_id)
-            WHERE s.error IS NULL
-        """
+        for number, part in enumerate(samples.parts):
+            tables = f"{scan_files(storage, [samples.path(number)])} AS s"
+            if sha256_table is not None:
+                scores = scan_files(storage, [sha256_table.path(number)])
+                tables += f" LEFT JOIN {scores} USING (sample_id)"
+            rows = f"""(
+                SELECT sample_id, s."group" AS session, s.turn, {keys}
+                FROM {tables} WHERE s.error IS NULL
+            )"""
+            groups = []
+            for index, (table, scans) in enumerate(duplicates.items()):
+                rows += f"""
+                    LEFT JOIN (FROM {scans[part.origin]} WHERE group_size > 1) AS d{index}
+                    USING (sample_id)
+                """
+                groups.append(f'{literal(table)} || d{index}."group"')
+            kept = [
+                f"sample_id IN (SELECT sample_id FROM {scans[part.origin]} WHERE status = 'kept')"
+                for scans in decisions
+            ]
+            query = f"""
+                SELECT sample_id, session, turn, custom_key, default_key, files, has_key,
+                    [{", ".join(groups)}] AS groups, {" AND ".join(["true", *kept])} AS is_kept,
+                    {split.share} AS share, {dataset} AS dataset
+                FROM {rows}
+            """
+            yield SplitPart(part.origin, part.num_rows, query)
+
+
+def _scan_by_origin(storage: Storage, record: TableRecord) -> dict[str, str]:
+    """Map the origin of each part of a table to the SQL expression that reads it."""
+    parts = enumerate(record.parts)
+    return {part.origin: scan_files(storage, [record.path(number)]) for number, part in parts}
+
+
+def _find_hashes(split: Split, samples: TableRecord) -> TableRecord | None:
+    """Return the score table with the hashes of a source's files. Without one, print a note."""
+    source = parse_table(samples.table).name
+    for scores in split.of_kind(Tables.SCORES):
+        if parse_table(scores.table).name == source and _has_hashes(scores):
+            return scores
+    logger.warning(
+        f"  note: dataset {split.dataset} has no scores, so its copies of held-out files "
+        "are not found: add a score group to its recipe"
+    )
+    return None
 
 
 def _has_hashes(scores: TableRecord) -> bool:
@@ -245,47 +194,19 @@ def _has_hashes(scores: TableRecord) -> bool:
     return any(name == "sha256" for name, *_ in scores.metadata["columns"])
 
 
-def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
-    """Return the ``sample_id`` and ``role`` of all held-out samples, from the table ``links``.
-
-    A link is the hash of a file, a group of duplicates or a split key (which decides the split).
-    Chosen samples have the role "validation". Samples that have a link in common with them are
-    "related". A very common link, such as a logo, only counts if it is itself a chosen split key.
-    """
-    return con.sql(f"""
-        WITH validation AS (SELECT DISTINCT sample_id FROM links WHERE is_chosen),
-        validation_links AS (SELECT link FROM links SEMI JOIN validation USING (sample_id)),
-        candidates AS (FROM links SEMI JOIN validation_links USING (link)),
-        counted_links AS (
-            SELECT link FROM candidates GROUP BY link
-            HAVING count(DISTINCT split_key) <= {MAX_SPLIT_KEYS}
-                OR bool_or(is_chosen AND link = split_key)
-        )
-        SELECT sample_id, 'validation' AS role FROM validation
-        UNION
-        SELECT sample_id, 'related' FROM candidates
-        SEMI JOIN counted_links USING (link) ANTI JOIN validation USING (sample_id)
-    """).to_arrow_table()
-
-
-def _digest_by_origin(
-    con: duckdb.DuckDBPyConnection, storage: Storage, splits: tuple[Split, ...], held_out: pa.Table
-) -> dict[str, str]:
+def _digest_by_origin(parts: Sequence[SplitPart], roles: pa.Table) -> dict[str, str]:
     """Map each source part's name, such as ``photos/00003``, to a hash of its held-out samples.
 
     Later phases use the hashes to recompute only the parts whose held-out samples have changed.
     """
-    con.register("held_out", held_out)
-    hashes: dict[str, str] = {}
-    sample_tables = [record for split in splits for record in split.of_kind(Tables.SAMPLES)]
-    for samples in sample_tables:
-        rows = con.sql(f"""
-            SELECT part, md5(string_agg(sample_id || role ORDER BY sample_id))
-            FROM (SELECT file_index AS part, sample_id FROM {scan(storage, samples)})
-            JOIN held_out USING (sample_id) GROUP BY part
+    origins = pa.array([part.origin for part in parts], pa.string()).take(roles["part"])
+    with connect_in_memory() as con:
+        con.register("roles", roles.drop_columns("part").append_column("origin", origins))
+        rows = con.sql("""
+            SELECT origin, md5(string_agg(sample_id || role ORDER BY sample_id))
+            FROM (SELECT DISTINCT * FROM roles) GROUP BY origin ORDER BY origin
         """)
-        hashes |= {samples.parts[part].origin: md5 for part, md5 in rows.fetchall()}
-    return hashes
+        return dict(rows.fetchall())
 
 
 def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | None = None) -> Split:

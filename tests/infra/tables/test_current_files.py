@@ -51,14 +51,14 @@ def test_the_folder_of_a_table_shows_only_its_current_version(
     first_version = write_version(storage, 1)
     write_version(storage, 1, "tokens/d-256-r1")
     write_catalog(storage)
-    # Tokens are too large to copy, so their folder shows files only if the store has links.
-    if store == "local":
-        assert shown(storage, "tokens/d-256-r1") == [0, 1]
-    else:
-        with pytest.raises(pa.ArrowInvalid, match=NOTICE):
-            pq.read_table(
-                storage.path("tokens/d-256-r1").removeprefix("s3://"), filesystem=storage.fs
-            )
+    if store != "local":
+        # Without links, a reader gets an error that names the way on, and nothing is stored twice.
+        for table in ("labels/d", "tokens/d-256-r1"):
+            with pytest.raises(pa.ArrowInvalid, match=NOTICE):
+                pq.read_table(storage.path(table).removeprefix("s3://"), filesystem=storage.fs)
+            assert [name for name in storage.names(table) if ".parquet" in name] == [NOTICE]
+        return
+    assert shown(storage, "tokens/d-256-r1") == [0, 1]
 
     # A new version appears only with the catalog, which a killed run would not have written.
     write_version(storage, 2)

@@ -217,7 +217,7 @@ def test_a_worker_cannot_change_files_after_its_run(storage, quick_fences):
 
     # After the run has ended, every kind of change is refused.
     changes = [(storage.write, "a/new", b"2"), (storage.write_quickly, "a/old", b"2")]
-    changes += [(storage.create, "a/new", b"2"), (storage.copy, "a/old", "a/new")]
+    changes += [(storage.create, "a/new", b"2")]
     for change in [*changes, (storage.remove, "a/old")]:
         with pytest.raises(LeaseLostError):
             fence.call_fenced(fences, *change)

@@ -21,7 +21,7 @@ from nextscale.operators.image.frame_scores import FrameEncoder, FrameScores
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.models.image_features import ImageFeatures, to_lists
+from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.pipelines.engine.phase_spec import is_transient
 
 LOST = {"stage": "probe", "type": "corrupt", "message": "half of it is missing"}
@@ -151,7 +151,7 @@ def test_valid_scores_in_the_metadata_are_used_instead_of_being_computed(
     has_image: list[bool] = []
     FrameScores(Counting(), given="clarity_score")(table(clips, metadata))
     # The operator receives no image for the first clip, which has a valid score.
-    assert has_image == [False, True, True]
+    assert has_image == [True, True]
 
 
 def test_failed_rows_are_null_and_slices_get_the_same_scores(images: list[Pixels]) -> None:
@@ -173,9 +173,11 @@ def test_failed_rows_are_null_and_slices_get_the_same_scores(images: list[Pixels
 class Brightness(ImageFeatures):
     """A small encoder: the mean colour."""
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        means = [None if p is None else p.mean((0, 1), np.float32) for p in images_of(batch)]
-        return batch.append_column(self.writes.field(0), to_lists(means, pa.float32()))
+    def preprocess(self, batch: pa.Table) -> Any:
+        return images_of(batch)
+
+    def encode_pixels(self, inputs: Any) -> Any:
+        return [None if p is None else p.mean((0, 1), np.float32) for p in inputs]
 
 
 @dataclass(frozen=True)
@@ -203,7 +205,7 @@ def test_operators_share_the_features_of_an_encoder(images: list[Pixels]) -> Non
     assert encoder == FrameEncoder(Brightness(model="mean"))
     assert hash(encoder) == hash(FrameScores(Reddest()).encoder)
     assert is_transient(encoder.column)
-    assert scorer.reads == ("frames", encoder.column, "error")
+    assert scorer.reads == (encoder.column, "error")
 
     # The rows have 2 frames, no clip, a failed and a valid frame, and no frames.
     clips = [clip(*images[:2]), None, clip(None, images[2]), clip()]

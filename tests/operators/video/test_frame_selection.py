@@ -20,7 +20,7 @@ from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.columns import kept_frames
 from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule, MotionVerdict
 from nextscale.operators.video.flow.motion_statistics import STATISTICS, Pair
-from nextscale.operators.video.flow.optical_flow import Flow, FlowField
+from nextscale.operators.video.flow.optical_flow import Flow, FlowField, RawFlows
 from nextscale.operators.video.frame_selection import FrameSelection
 from tests.motion_cases import make
 
@@ -56,13 +56,23 @@ class Marked(MotionRule):
         return MotionVerdict(class_, f"marked as {class_}", {})
 
 
+class Uncorrected(RawFlows):
+    def corrected(self) -> list[FlowField | None]:
+        return list(self.flows)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Steps(Flow):
     """A fake flow, in which all pixels move right by the difference of the frames' positions."""
 
     asked: list[int] = field(default_factory=list)
 
-    def flow(self, pairs: Any) -> list[FlowField | None]:
+    def estimate_clips(self, clips: Any, *, dis_first: bool) -> list[Any]:
+        # The correction of plain areas would remove this flow.
+        raw_flows = super().estimate_clips(clips, dis_first=dis_first)
+        return [Uncorrected(raw.pairs, raw.flows) for raw in raw_flows]
+
+    def _estimate(self, pairs: Any) -> list[FlowField | None]:
         self.asked.append(len(pairs))
         found: list[FlowField | None] = []
         for pair in pairs:

@@ -144,7 +144,12 @@ def select_repeats(balance: Balance, ids_by_topic: dict[str, list[str]]) -> dict
     ]
     with connect_in_memory() as con:
         con.register("passed", pa.Table.from_pylist(rows))
-        prepare_quota(con, "FROM passed", balance)
+
+        def scan(query, _):
+            ranked = f"SELECT *, {balance.u} AS value FROM passed WHERE topic IS NOT NULL"
+            return [con.sql(f"WITH ranked AS ({ranked}) {query}").to_arrow_table()]
+
+        prepare_quota(con, scan, len(rows), balance)
         assert absent_topics(con, balance) == []
         sql = f"SELECT sample_id, {repeats_sql(balance)} FROM passed LEFT JOIN quota USING (topic)"
         return dict(con.execute(sql).fetchall())

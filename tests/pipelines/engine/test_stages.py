@@ -3,18 +3,26 @@
 import os
 import signal
 import sys
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
+import cv2
+import numpy as np
 import pyarrow as pa
 import pytest
 import ray
 
+import nextscale.pipelines
 from nextscale.infra import cluster
+from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.tables.records import run_of
+from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.frame_scores import FrameScores
 from nextscale.operators.image.image_type import ImageType
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
@@ -22,15 +30,23 @@ from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import FunctionOperator, with_encoders
 from nextscale.operators.video.clip_probe import ClipProbe
+from nextscale.operators.video.flow.optical_flow import Flow
+from nextscale.operators.video.frame_selection import FrameSelection
+from nextscale.operators.video.motion import Motion
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.web.web_images import WebImages
+from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.on_ray import _units_per_batch
+from nextscale.pipelines.engine.phase_spec import TRANSIENT
 from nextscale.pipelines.engine.pool import Pool, RunCosts
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.engine.units import UnitQueue
+from nextscale.pipelines.engine.workers import Work
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
@@ -140,6 +156,58 @@ def test_only_the_resized_image_is_sent_to_the_model(photos):
     assert stages.infer(preprocessed)["aesthetic"] == stages.device[0](batch)["aesthetic"]
 
 
+def clips_of(photos):
+    """Return a clip with two moving frames, a clip without frames, and a clip that has failed."""
+    rgb = decode((photos / "china.jpg").read_bytes()).rgb
+    frames = [
+        Frame(2.0 * i, rgb[:, 40 * i :][:, :500], 2.1 * i + 0.1, rgb[:, 40 * i + 3 :][:, :500])
+        for i in range(2)
+    ]
+    errors = pa.array(
+        [None, None, {"stage": "probe", "type": "corrupt", "message": ""}], ERROR_TYPE
+    )
+    return pa.table({"frames": to_frames([frames, [], None]), "error": errors})
+
+
+FLOW = Flow(short_side=128, updates=1)
+
+
+@pytest.mark.parametrize(
+    "operator",
+    [
+        Motion(FLOW, dis_first=False),
+        FrameSelection(level=128, flow=FLOW, dis_first=False, min_frames=1),
+        FrameScores(Aesthetics(batch_rows=1)),
+    ],
+    ids=lambda operator: type(operator).__name__,
+)
+def test_the_device_gets_no_decoded_frames_and_only_runs_networks(operator, photos, monkeypatch):
+    batch = clips_of(photos)
+    expected = operator(batch)
+    stages = split_stages((operator,))
+    prepared = stages.preprocess(batch, operator.writes.names)
+    assert prepared.nbytes < 0.2 * batch.nbytes
+
+    with monkeypatch.context() as patch:
+        for name in ("resize", "remap", "pyrDown", "cvtColor"):
+            patch.setattr(cv2, name, None)
+        inferred = stages.infer(prepared)
+    result = stages.run(stages.after, inferred)
+    names = [*operator.writes.names, "error"]
+    assert result.select(names).to_pylist() == expected.select(names).to_pylist()
+    assert result[operator.writes.names[0]][0].is_valid
+
+
+def test_no_operator_of_the_papers_recipes_gives_decoded_media_to_the_device():
+    for name in ("images", "videos"):
+        recipe = load_recipe(Path(nextscale.pipelines.__path__[0], f"{name}.yaml"))
+        for group in recipe.scores:
+            stages = split_stages(recipe.score_operators(group))
+            unprepared = [op for n, op in enumerate(stages.device) if n not in stages.preprocessed]
+            reads = {column for op in (*unprepared, *stages.after) for column in op.reads}
+            assert (unprepared, reads.intersection(TRANSIENT)) == ([], set())
+
+
 def score(recipe, workspace, run, operators, **pool):
     group = ScoreGroup(name="model", operators=operators, pool=Pool(**pool))
     recipe = replace(recipe, workspace=str(workspace), scores=(group,))
@@ -180,6 +248,45 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
     assert run["device_class"].endswith(" cuda")
     assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
     assert "busy: prepare " in busy_fractions(run, run["pool"])
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_session")
+def test_small_units_share_a_task_but_keep_their_own_files(recipe, tmp_path, monkeypatch):
+    *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
+    datasets = Mock(wraps=on_ray._staged_dataset)
+    commits = Mock(wraps=UnitQueue.commit)
+    monkeypatch.setattr(on_ray, "_staged_dataset", datasets)
+    monkeypatch.setattr(UnitQueue, "commit", lambda *arguments: commits(*arguments))
+    pool = {"num_gpus": 1, "workers": 1, "cpu_workers": 1, "unit_rows": 1, "batch_rows": 1}
+    _, record, staged = score(recipe, tmp_path / "ws", materialize, (Width(),), **pool)
+    assert staged == fused
+    assert [call.kwargs["num_blocks"] for call in datasets.mock_calls] == [2]
+    assert commits.call_count == record.num_rows > 8
+
+
+def test_tasks_with_large_units_end_early_and_the_next_round_gives_them_fewer(monkeypatch):
+    worker = Mock(watch=lambda _: nullcontext(0), job=Mock(fences=()))
+    worker.prepare = lambda unit: Work(unit, computed=[pa.table({"a": np.zeros(1000)})])
+    monkeypatch.setattr(on_ray, "_unit_worker", lambda *_: worker)
+    monkeypatch.setattr(on_ray, "MAX_BLOCK_BYTES", 30_000)  # This has room for three units.
+    sizes = []
+
+    def dataset(sized, reference, units, num_blocks):
+        sizes.append(len(units) // num_blocks)
+        tasks = (pa.Table.from_pylist(list(some)) for some in np.array_split(units, num_blocks))
+        blocks = (on_ray._prepare_units(task, [None]) for task in tasks)
+        works = [work for block in blocks for work in on_ray._unpickle(block)]
+        summaries = [work.unit | {"errors": [], "is_postponed": False} for work in works]
+        return Mock(iter_rows=lambda: summaries)
+
+    monkeypatch.setattr(on_ray, "_staged_dataset", dataset)
+    pool = Pool(batch_rows=8)
+    job = Mock(phase=Mock(pool=pool, table="scores/a/b"))
+    units = [{"number": number, "source": 0, "num_rows": 8} for number in range(160)]
+    summaries = on_ray._summaries(job, None, units, SizedPool(pool, 1, cpu_workers=1))
+    assert sorted(summary["number"] for summary in summaries) == list(range(160))
+    assert sizes == [16, 2]  # The second round has 130 units in 44 tasks.
 
 
 def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(

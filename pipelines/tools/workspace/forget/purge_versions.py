@@ -17,7 +17,6 @@ from nextscale.infra.store.object_versions import (
     remove_versions,
 )
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.current_files import is_current_file
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import TRACES, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
@@ -64,7 +63,7 @@ def _is_written_by_us(storage: Storage, version: Version) -> bool:
     path = version.path
     folder, _, subpath = path.partition("/")
     if folder in _FOLDERS:
-        return is_own_file(path) or is_current_file(path)
+        return is_own_file(path)
     in_export = _IN_EXPORT.fullmatch(path)
     if in_export:
         return is_export_file(in_export[1])

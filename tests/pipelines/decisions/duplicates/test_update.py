@@ -19,6 +19,7 @@ from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, Cropp
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
 from nextscale.pipelines.decisions.duplicates.find import Perceptual
 from nextscale.pipelines.decisions.duplicates.signatures import NearText
+from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.engine.dataflow import Loop, RayData
 from tests.pipelines.conftest import this_process
 from tests.pipelines.decisions.duplicates.test_find import (
@@ -64,7 +65,7 @@ def result_of(record):
 
 
 def use_small_tasks(patch):
-    """Divide parts into several blocks, and steps into several groups, waves and rounds."""
+    """Divide parts into several blocks, and steps into several groups and rounds, with files."""
     patch.setattr(blocks.Job, "task_bytes", 25_000)
     patch.setattr(blocks, "BLOCK_ROWS", 6)
     patch.setattr(blocks, "GROUP_ROWS", 8)
@@ -395,7 +396,7 @@ def test_ray_data_writes_the_same_files_as_a_loop(tmp_path, ray_session, monkeyp
 
     monkeypatch.setattr(update, "MAX_LOOP_BYTES", 0)
     monkeypatch.setattr(EmbeddingSearch, "row_bytes", 1 << 20)
-    monkeypatch.setattr(RayData, "shuffle_bytes", 30 << 20)  # The embeddings take two waves.
+    monkeypatch.setattr(RayData, "shuffle_bytes", 30 << 20)  # The embeddings go through files.
     storage = Storage(str(tmp_path / "workers"))
     assert search(storage, kind, sources, 30, CROPPED) == expected
     for path in expected.metadata.get("files", ()):
@@ -415,3 +416,28 @@ def test_an_update_on_s3_writes_the_same_files(tmp_path, s3, monkeypatch):
     files = [[path for path, *_ in s.find(f"{record.table}/_state")] for s in (local, remote)]
     assert files[0] == files[1]
     assert remote.find(f"{record.table}/_units") == []
+
+
+def test_the_search_for_crops_reads_each_block_equally_often_in_any_dataset(tmp_path, monkeypatch):
+    use_small_tasks(monkeypatch)
+    monkeypatch.setattr(blocks.Job, "task_bytes", 5_000)  # Both shuffles go through files.
+    monkeypatch.setattr(exchange, "MAX_SECTIONS", 4)  # They need several passes.
+    monkeypatch.setattr(find, "crop_differences", same_image)
+    reads = Counter()
+    read = blocks.Job.read_distinct
+
+    def count(job, block, columns=None):
+        reads[block] += 1
+        return read(job, block, columns)
+
+    monkeypatch.setattr(blocks.Job, "read_distinct", count)
+    most_reads = []
+    for num_images in (12, 48):
+        reads.clear()
+        rows = copies_of([*range(num_images)] * 2)
+        storage = Storage(str(tmp_path / str(num_images)))
+        record = search(storage, "cropped", {"a": rows}, 24, CROPPED)
+        assert record.metadata["copies"] == num_images
+        assert storage.find(f"{record.table}/_units") == []
+        most_reads.append(max(reads.values()))
+    assert most_reads[0] == most_reads[1] <= 6

@@ -1,0 +1,254 @@
+"""Choose the validation samples and their related samples. `held_out` describes the split.
+
+A *link* is the hash of a split key, of a file or of a group of duplicates. Samples with an equal
+link are related. The steps run on Ray Data, or in a loop for a small dataset:
+
+1. The turns of a session meet, and each sample gets a row for each of its links.
+2. The keys in groups of duplicates meet the remembered draws, and new keys inherit a draw.
+3. The kept keys meet both kinds of draws. New draws are stored, and the samples are chosen.
+4. The links of the chosen samples are sent to all tasks, which return the samples that have them.
+
+Only held-out samples and their links reach the driver.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.schema import digest, uniform_sql
+from nextscale.infra.sql import catalog, databases
+from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.infra.store.part_files import SUFFIX, encode
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import DRAWS, Tables
+from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow, Rows, run_dataflow
+
+MAX_SPLIT_KEYS = 100
+"""A file that occurs under more split keys than this, such as a logo, does not relate samples."""
+GROUP_BYTES = 64 << 20
+MAX_LOOP_BYTES = 128 << 20
+_SAMPLE_BYTES = 300  # The size of a sample with its keys and links.
+_DRAW_EXPANSION = 8  # A row of a shuffle is this much larger than a stored draw.
+# This differs from the seeds of balancing and inversion, so that their choices are independent.
+_SEED = 6_271
+# The draws of an update only count once its folder has this file. Otherwise, an interrupted update
+# would let new keys inherit from each other.
+_COMPLETE = "complete"
+
+# The rows of groups of duplicates have no `split_key`. `own_draw` is the hash of a key, and also
+# identifies it. `draw` is a remembered draw, and `inherited` is one that a new key may take over.
+_LINKS = pa.schema(
+    {
+        GROUP_KEY: pa.int64(),
+        "part": pa.int32(),
+        "sample_id": pa.large_string(),
+        "split_key": pa.uint64(),
+        "link": pa.uint64(),
+        "own_draw": pa.float64(),
+        "share": pa.float64(),
+        "is_kept": pa.bool_(),
+        "draw": pa.float64(),
+        "inherited": pa.float64(),
+    }
+)
+_LIST_LINKS = f"""
+    WITH keys AS (
+        SELECT part, sample_id, share, is_kept, files,
+            coalesce(custom_key, first(default_key) OVER session_turns, sample_id) AS key
+        FROM rows WHERE has_key
+        WINDOW session_turns AS (PARTITION BY dataset, session ORDER BY turn)
+    ), drawn AS (
+        SELECT *, hash(key) AS split_key, {uniform_sql("key", _SEED)} AS own_draw FROM keys
+    )
+    SELECT part, sample_id, split_key, own_draw, share, is_kept,
+        unnest(list_distinct(list_append(files, split_key))) AS link
+    FROM drawn
+    UNION ALL BY NAME
+    SELECT groups.*, own_draw, is_kept
+    FROM (SELECT part, sample_id, unnest(groups) AS link FROM rows) AS groups
+    LEFT JOIN drawn USING (sample_id)
+"""
+_REMEMBERED = "SELECT own_draw, max(draw) AS draw FROM rows WHERE draw IS NOT NULL GROUP BY ALL"
+# If a group has several remembered draws, the highest wins, because it is the likeliest to have
+# been trained on.
+_INHERIT = """
+    SELECT DISTINCT own_draw, max(draw) OVER (PARTITION BY link) AS inherited FROM rows
+    QUALIFY draw IS NULL AND is_kept AND max(draw) OVER (PARTITION BY link) IS NOT NULL
+"""
+_DRAW_NEW_KEYS = f"""
+    SELECT own_draw, coalesce(max(inherited), own_draw) AS draw
+    FROM rows ANTI JOIN ({_REMEMBERED}) USING (own_draw) GROUP BY own_draw ORDER BY own_draw
+"""
+_CHOOSE = f"""
+    SELECT sample_id, link
+    FROM rows JOIN ({_REMEMBERED} UNION ALL FROM new) AS draws USING (own_draw)
+    WHERE draws.draw < share
+"""
+
+
+class SplitPart(NamedTuple):
+    """A part of a dataset's samples."""
+
+    origin: str
+    num_rows: int
+    # An SQL query with the `sample_id`, `session` and `turn`, the `custom_key` and `default_key`
+    # and whether the sample `has_key`, the names of its `files` and its `groups` of duplicates,
+    # whether it `is_kept`, and the `share` and the number of its `dataset`.
+    query: str
+
+
+def choose_roles(
+    storage: Storage, table: str, fingerprint: str, parts: Sequence[SplitPart]
+) -> pa.Table:
+    """Return the ``part``, ``sample_id`` and ``role`` of all held-out samples.
+
+    The role is "validation" or "related". New draws are stored with the ``table``. Those of all
+    datasets and mixtures count, so that these agree about their common samples.
+    """
+    draw_files = _list_draws(storage)
+    num_bytes = _SAMPLE_BYTES * sum(part.num_rows for part in parts)
+    num_bytes += _DRAW_EXPANSION * sum(draw_files.values())
+    folder = f"{table}/{DRAWS}/{digest(fingerprint, *draw_files)[:12]}"
+    num_groups = ceil_div(num_bytes + 1, GROUP_BYTES)
+    job = _Job(storage, tuple(parts), tuple(draw_files), folder, num_groups)
+    return run_dataflow(job.run, GROUP_BYTES, is_large=num_bytes > MAX_LOOP_BYTES)
+
+
+def _list_draws(storage: Storage) -> dict[str, int]:
+    """Return the files with remembered draws, and their sizes in bytes."""
+    sizes: dict[str, int] = {}
+    for table in catalog.table_paths(storage, {Tables.HELD_OUT}):
+        sizes |= {path: size for path, size, _ in storage.find(f"{table}/{DRAWS}")}
+    return {
+        path: size
+        for path, size in sorted(sizes.items())
+        if path.endswith(SUFFIX) and f"{path.rpartition('/')[0]}/{_COMPLETE}" in sizes
+    }
+
+
+@dataclass(frozen=True)
+class _Job:
+    """The steps of one update."""
+
+    storage: Storage
+    parts: tuple[SplitPart, ...]
+    draw_files: tuple[str, ...]
+    new_draws_folder: str
+    num_groups: int
+
+    def run(self, flow: Dataflow) -> pa.Table:
+        samples = flow.map_numbers(self.read_samples, range(len(self.parts)))
+        links = flow.map_groups(partial(_select_links, _LIST_LINKS), samples)
+        del samples  # The next steps need their space.
+
+        draws = flow.map_numbers(self.read_draws, range(len(self.draw_files)))
+        inherited = self.inherit_draws(flow, links, draws) if draws else []
+        kept = "FROM rows WHERE is_kept AND link = split_key"
+        keys = flow.map_tables(partial(_select_links, self.by_draw(kept)), links)
+        chosen = _collect(flow, flow.map_groups(self.choose_samples, keys + draws + inherited))
+        if self.storage.names(self.new_draws_folder):
+            self.storage.write(f"{self.new_draws_folder}/{_COMPLETE}", b"")
+        return _find_related(flow, links, chosen)
+
+    def by_draw(self, query: str) -> str:
+        """Extend a query so that rows with an equal ``own_draw`` meet."""
+        return f"SELECT *, floor(own_draw * {self.num_groups}) AS next_group FROM ({query})"
+
+    def read_samples(self, number: int) -> pa.Table:
+        """Return a part's samples with hashes of their links, addressed so that sessions meet."""
+        with databases.borrow(self.storage, threads=1) as con:
+            return con.sql(f"""
+                SELECT sample_id, turn, has_key, is_kept, dataset, {number} AS part,
+                    coalesce(session, sample_id) AS session, share::DOUBLE AS share,
+                    custom_key::VARCHAR AS custom_key, default_key::VARCHAR AS default_key,
+                    [hash(name) FOR name IN files::VARCHAR[] IF name IS NOT NULL] AS files,
+                    [hash(name) FOR name IN groups::VARCHAR[] IF name IS NOT NULL] AS groups,
+                    (hash(coalesce(session, sample_id)) % {self.num_groups})::BIGINT AS {GROUP_KEY}
+                FROM ({self.parts[number].query})
+            """).to_arrow_table()
+
+    def read_draws(self, number: int) -> pa.Table:
+        rows = self.storage.read_table(self.draw_files[number])
+        return _select_links(self.by_draw("FROM rows"), rows)
+
+    def inherit_draws(self, flow: Dataflow, links: Rows, draws: Rows) -> Rows:
+        """Return the draws that new keys may inherit from their groups of duplicates."""
+        in_groups = """
+            SELECT DISTINCT link, own_draw, is_kept FROM rows
+            WHERE split_key IS NULL AND own_draw IS NOT NULL
+        """
+        members = flow.map_tables(partial(_select_links, self.by_draw(in_groups)), links)
+        if not members:
+            return []
+        with_draws = f"""
+            SELECT link, own_draw, is_kept, draws.draw, link % {self.num_groups} AS next_group
+            FROM rows LEFT JOIN ({_REMEMBERED}) AS draws USING (own_draw) WHERE link IS NOT NULL
+        """
+        members = flow.map_groups(partial(_select_links, with_draws), members + draws)
+        return flow.map_groups(partial(_select_links, self.by_draw(_INHERIT)), members)
+
+    def choose_samples(self, rows: pa.Table) -> pa.Table:
+        """Store the new draws of a group's keys, and return the chosen samples with their keys."""
+        new = _query(_DRAW_NEW_KEYS, rows=rows)
+        if len(new):
+            name = f"{rows[GROUP_KEY][0].as_py():06d}{SUFFIX}"
+            self.storage.write(f"{self.new_draws_folder}/{name}", encode(new))
+        return _select_links(_CHOOSE, rows, new=new)
+
+
+def _find_related(flow: Dataflow, links: Rows, chosen: pa.Table) -> pa.Table:
+    """Return the result of `choose_roles`, given the ids and split keys of the chosen samples.
+
+    A very common link, such as a logo, only counts if it is itself a chosen split key.
+    """
+
+    def search(query: str, **tables: pa.Table) -> pa.Table:
+        select = partial(_select_links, query, chosen=chosen.select(["sample_id"]), **tables)
+        return _collect(flow, flow.map_tables(select, links if len(chosen) else []))
+
+    wanted = search("SELECT DISTINCT link FROM rows SEMI JOIN chosen USING (sample_id)")
+    keys = search(
+        f"""FROM (SELECT DISTINCT link, split_key FROM rows SEMI JOIN wanted USING (link))
+        QUALIFY row_number() OVER (PARTITION BY link ORDER BY split_key) <= {MAX_SPLIT_KEYS} + 1""",
+        wanted=wanted.select(["link"]),
+    )
+    counted = _query(
+        f"""SELECT link FROM keys GROUP BY link HAVING count(DISTINCT split_key) <= {MAX_SPLIT_KEYS}
+        UNION SELECT link FROM chosen""",
+        keys=keys,
+        chosen=chosen,
+    )
+    held_out = search(
+        "SELECT DISTINCT part, sample_id FROM rows SEMI JOIN counted USING (link)", counted=counted
+    )
+    return _query(
+        """SELECT DISTINCT part, sample_id,
+            if(sample_id IN (SELECT sample_id FROM chosen), 'validation', 'related') AS role
+        FROM held_out""",
+        held_out=held_out,
+        chosen=chosen,
+    )
+
+
+def _query(sql: str, **tables: pa.Table) -> pa.Table:
+    with connect_in_memory() as con:
+        for name, rows in tables.items():
+            con.register(name, rows)
+        return con.sql(sql).to_arrow_table()
+
+
+def _select_links(sql: str, rows: pa.Table, **tables: pa.Table) -> pa.Table:
+    """Return the result of a query as `_LINKS`. Its column ``next_group`` is the `GROUP_KEY`."""
+    result = _query(sql, rows=rows, **tables)
+    columns = dict(zip(result.column_names, result.columns, strict=True))
+    columns[GROUP_KEY] = columns.get("next_group", pa.nulls(len(result)))
+    nulls = pa.nulls(len(result))
+    return pa.table([columns.get(field.name, nulls).cast(field.type) for field in _LINKS], _LINKS)
+
+
+def _collect(flow: Dataflow, rows: Rows) -> pa.Table:
+    return pa.concat_tables([_LINKS.empty_table(), *flow.collect_tables(rows)])
