@@ -1,15 +1,20 @@
-"""Run the starter from tars to packs on Ray with a pretended GPU, and record each table's costs.
+"""Run a recipe of the paper from its files to packs on Ray, and record each table's costs.
 
-    python -m benchmarks.web_scale.measure FOLDER ROWS [PHOTOS]
+    python -m benchmarks.web_scale.measure FOLDER tiny ROWS
+    python -m benchmarks.web_scale.measure FOLDER web ROWS PHOTOS
+    python -m benchmarks.web_scale.measure FOLDER clips ROWS VIDEO
 
-Without PHOTOS, the images are tiny. The results are written to FOLDER/costs.json.
+The session has a pretended GPU. An interrupted run resumes, and the costs of all attempts are added
+up. The results are written to FOLDER/costs.json.
 """
 
 import json
 import logging
 import os
-import shutil
+import resource
+import subprocess
 import sys
+import threading
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
@@ -19,6 +24,7 @@ from typing import Any
 import huggingface_hub.constants
 import psutil
 import ray
+import yaml
 
 import nextscale
 from benchmarks.web_scale import shards, stubs
@@ -28,37 +34,61 @@ from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.progress import repeat
 from nextscale.pipelines.engine.table import Table
 
-SAMPLE_INTERVAL_S = 1.0
+SAMPLE_INTERVAL_S = 2.0
+OTHER = "other"  # The step for the checks before a run, and for the summary after it.
+FIRST_QUERY = "SELECT topic, status, reason, count(*) FROM results GROUP BY ALL"  # From the README.
+_PEAKS = ("task_gb", "driver_gb")
+Steps = dict[str, Counter[str]]
 
 
 class Monitor:
-    """Follows the CPU time and the memory of this process and of Ray's processes."""
+    """Charges the CPU time and memory of this process and of Ray's processes to the current step.
 
-    def __init__(self, folder: Path) -> None:
+    It saves its amounts with every sample, so that those of a killed attempt count.
+    """
+
+    def __init__(self, folder: Path, server_pid: int) -> None:
         self.folder = folder
-        self.cpu_s: dict[int, float] = {}
-        self.peak_task_bytes = 0
-        self.own_cpu_s = 0.0
+        self.server_pid = server_pid
+        self.file = folder / f"attempt-{len(list(folder.glob('attempt-*.json')))}.json"
+        self.steps: Steps = defaultdict(Counter)
+        self.step = OTHER
+        self._cpu_s: dict[int, float] = {}
+        self._own_cpu_s = 0.0
+        self._lock = threading.Lock()
+        self._totals = self._read_totals()
 
     def sample(self) -> None:
-        started_s = time.thread_time()
-        for process in psutil.Process().children(recursive=True):
-            with suppress(psutil.NoSuchProcess):
-                self.cpu_s[process.pid] = sum(process.cpu_times()[:2])
-                memory = process.memory_info()
-                # Shared pages are the object store, and the code of libraries.
-                self.peak_task_bytes = max(self.peak_task_bytes, memory.rss - memory.shared)
-        self.own_cpu_s += time.thread_time() - started_s
+        with self._lock:
+            started_s = time.thread_time()
+            totals = self._read_totals()
+            self.steps[self.step].update(totals - self._totals)
+            self._totals = totals
+            self.file.with_suffix(".new").write_text(json.dumps(self.steps), encoding="utf-8")
+            self.file.with_suffix(".new").replace(self.file)
+            self._own_cpu_s += time.thread_time() - started_s
 
-    def totals(self) -> Counter[str]:
-        self.sample()
-        driver_s = time.process_time() - self.own_cpu_s
-        amounts = {"wall_s": time.monotonic(), "driver_s": driver_s}
-        amounts["cpu_s"] = driver_s + sum(self.cpu_s.values())
-        for name in ("requests", "source_requests"):
-            (self.folder / name).touch()
-            amounts[name] = (self.folder / name).stat().st_size
-        return Counter(amounts)
+    def _read_totals(self) -> Counter[str]:
+        step = self.steps[self.step]
+        driver = psutil.Process()
+        step["driver_gb"] = max(step["driver_gb"], _private_gb(driver))
+        for process in driver.children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if process.pid != self.server_pid:
+                    self._cpu_s[process.pid] = sum(process.cpu_times()[:2])
+                    step["task_gb"] = max(step["task_gb"], _private_gb(process))
+
+        driver_s = time.process_time() - self._own_cpu_s
+        totals = Counter({"wall_s": time.monotonic(), "driver_s": driver_s})
+        totals["cpu_s"] = driver_s + sum(self._cpu_s.values())
+        totals.update(stubs.read_counts(self.folder))
+        return totals
+
+
+def _private_gb(process: psutil.Process) -> float:
+    """Return a process's memory without the object store and the code of libraries."""
+    memory = process.memory_info()
+    return (memory.rss - memory.shared) / 1e9
 
 
 def step_of(table: str) -> str:
@@ -67,44 +97,65 @@ def step_of(table: str) -> str:
     return group if kind == Tables.DUPLICATES else str(kind)
 
 
-def record_steps(monitor: Monitor) -> dict[str, Counter[str]]:
-    """Return a mapping that receives the costs of each step while the recipe runs."""
-    steps: dict[str, Counter[str]] = defaultdict(Counter)
+def record_steps(monitor: Monitor) -> dict[str, int]:
+    """Tell the monitor which step runs. Returns a mapping that receives the bytes of each table."""
+    sizes: dict[str, int] = {}
     materialize = Table.materialize
 
     def measured(table: Table, storage: Any, retry: Any = None, costs: Any = None) -> Any:
         costs = costs or RunCosts()
-        before = monitor.totals()
-        monitor.peak_task_bytes = 0
+        monitor.sample()
+        outer_step = monitor.step
+        monitor.step = step_of(table.table)
         record = materialize(table, storage, retry, costs)
-        step = steps[step_of(table.table)]
-        step.update(monitor.totals() - before)
-        step.update({name: costs.amounts[name] for name in ("device_s", "units")})
-        step["bytes"] += sum(size for _, size, _ in storage.find(table.table))
-        step["task_gb"] = max(step["task_gb"], monitor.peak_task_bytes / 1e9)
+        monitor.steps[monitor.step].update({name: costs.amounts[name] for name in ("device_s",)})
+        monitor.sample()
+        monitor.step = outer_step
+        files = (Path(storage.path(path)) for path, _, _ in storage.find(table.table))
+        sizes[table.table] = sum(file.stat().st_size for file in files if not file.is_symlink())
         return record
 
     Table.materialize = measured
+    return sizes
+
+
+def add_attempts(folder: Path, sizes: dict[str, int]) -> Steps:
+    """Return the amounts of each step over all attempts."""
+    steps: Steps = defaultdict(Counter)
+    for file in sorted(folder.glob("attempt-*.json")):
+        for name, amounts in json.loads(file.read_text(encoding="utf-8")).items():
+            for amount, value in amounts.items():
+                earlier = steps[name][amount]
+                steps[name][amount] = max(earlier, value) if amount in _PEAKS else earlier + value
+    for table, size in sizes.items():
+        steps[step_of(table)]["bytes"] += size
     return steps
 
 
-def write_recipe(folder: Path, *, is_tiny: bool) -> Path:
-    """Write the starter with a GPU's batch sizes. Tiny images get the level 64."""
-    path = folder / "web.yaml"
-    nextscale.init("images", folder / "shards", output=path, crawl=False)
-    text = path.read_text(encoding="utf-8")
-    replacements = {
-        "workspace: workspace/": f"workspace: {folder}/workspace/",
-        "collage < 0.3": "collage < 0.9",  # The stub's prompts are all equally likely.
-        "\nencoder:": "\nencoder:\n  batch_rows: 32",
-        "tokenize: {}": "tokenize: {operator: {batch_rows: 8}}",
-    }
-    if is_tiny:
-        replacements |= {">= 256": ">= 64", "level: 256": "level: 64"}
-    for old, new in replacements.items():
-        assert old in text, old
-        text = text.replace(old, new)
-    path.write_text(text, encoding="utf-8")
+def write_recipe(folder: Path, kind: str, url: str) -> Path:
+    """Write the paper's recipe with a GPU's batch sizes, at the level 256 or 64 for images."""
+    name = "videos" if kind == "clips" else "images"
+    paper_recipe = Path(nextscale.__path__[0], "pipelines", f"{name}.yaml")
+    recipe = yaml.safe_load(paper_recipe.read_text(encoding="utf-8"))
+    recipe["workspace"] = str(folder / "workspace")
+    recipe["sources"][0]["path"] = str(folder / "data")
+    recipe["encoder"]["batch_rows"] = 32
+    # The stubs of the encoder have no opinion about any text.
+    section = recipe["transitions" if kind == "clips" else "captions"]
+    section["operator"] |= {"base_url": url, "min_match": 0}
+    rules = {rule["name"]: rule for rule in recipe["decide"]["rules"]}
+    if kind == "clips":
+        # All clips show the same footage, and none has given scores.
+        del recipe["clips"]
+        recipe["decide"] = {"rules": [rules["small"], rules["still"]]}
+        recipe["frames"]["min_frames"] = 1
+    else:
+        recipe["tokenize"]["operator"]["batch_rows"] = 8
+        recipe["documents"]["level"] = level = 64 if kind == "tiny" else 256
+        rules["small"]["keep"] = rules["small"]["keep"].replace(">= 256", f">= {level}")
+        rules["collage"]["keep"] = "collage < 0.9"
+    path = folder / "recipe.yaml"
+    path.write_text(yaml.safe_dump(recipe, sort_keys=False), encoding="utf-8")
     return path
 
 
@@ -124,22 +175,43 @@ def count_planted(recipe: Path) -> dict[str, int]:
     return {name: int(rows[name][0]) for name in rows.columns}
 
 
-def measure(folder: Path, num_rows: int, photos: Path | None) -> None:
-    if not (folder / "shards").exists():
-        draw = shards.web_images(photos) if photos else shards.tiny_images()
-        shards.write_shards(folder / "shards", num_rows, draw)
-    shutil.rmtree(folder / "workspace", ignore_errors=True)
-    (folder / "web.yaml").unlink(missing_ok=True)
+def measure_first_query(recipe: Path) -> dict[str, float]:
+    """Return the CPU seconds and the peak memory of `nextscale sql` for `FIRST_QUERY`."""
+    command = [sys.executable, "-m", "nextscale", "sql", str(recipe), FIRST_QUERY]
+    peak_bytes = 0
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    with psutil.Popen(command, stdout=subprocess.DEVNULL) as process:
+        while process.poll() is None:
+            with suppress(psutil.NoSuchProcess):
+                peak_bytes = max(peak_bytes, process.memory_info().rss)
+            time.sleep(0.05)
+    assert process.returncode == 0, "the query has failed"
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return {"cpu_s": sum(after[:2]) - sum(before[:2]), "bytes": peak_bytes}
 
+
+def write_data(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
+    if (folder / "data").exists():
+        return
+    unfinished = folder / f"data-{os.getpid()}"
+    if kind == "clips":
+        shards.write_clips(unfinished, num_rows, media)
+    else:
+        draw = shards.web_images(media) if kind == "web" else shards.tiny_images()
+        shards.write_shards(unfinished, num_rows, draw)
+    unfinished.rename(folder / "data")
+
+
+def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
+    write_data(folder, kind, num_rows, media)
     # The features of the stubs' prompts must not reach the user's cache.
     os.environ["HF_ASSETS_CACHE"] = str(folder / "assets")
     huggingface_hub.constants.HF_ASSETS_CACHE = str(folder / "assets")
     os.environ.update(RAY_SETTINGS | ENVIRONMENT | {stubs.FOLDER_VARIABLE: str(folder)})
     # Workers import the stubs before they get the driver's search path.
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-    install_stubs = stubs.for_web_images if photos else stubs.for_tiny_images
+    install_stubs = stubs.for_tiny_images if kind == "tiny" else stubs.for_real_media
     install_stubs()
-    recipe = write_recipe(folder, is_tiny=photos is None)
     ray.init(
         address="local",
         num_gpus=1,
@@ -148,21 +220,31 @@ def measure(folder: Path, num_rows: int, photos: Path | None) -> None:
         runtime_env={"worker_process_setup_hook": f"{stubs.__name__}.{install_stubs.__name__}"},
     )
 
-    monitor = Monitor(folder)
-    steps = record_steps(monitor)
-    with repeat(monitor.sample, SAMPLE_INTERVAL_S):
-        started = monitor.totals()
-        funnel = nextscale.run(recipe, "pack").funnel
-        total = monitor.totals() - started
-    result = {"rows": num_rows, "funnel": funnel, "steps": steps, "total": total}
-    if photos is None:
+    command = [sys.executable, "-m", "benchmarks.web_scale.server"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, text=True, **pipes) as server:
+        recipe = write_recipe(folder, kind, server.stdout.readline().strip())
+        monitor = Monitor(folder, server.pid)
+        sizes = record_steps(monitor)
+        with repeat(monitor.sample, SAMPLE_INTERVAL_S):
+            funnel = nextscale.run(recipe, "pack").funnel
+        monitor.sample()
+
+    result = {"rows": num_rows, "funnel": funnel, "steps": add_attempts(folder, sizes)}
+    result["attempts"] = len(list(folder.glob("attempt-*.json")))
+    result["query"] = measure_first_query(recipe)
+    if kind == "tiny":
         result["planted"] = count_planted(recipe)
+    if kind == "clips":
+        result["answers"] = nextscale.open(recipe).sql(
+            "SELECT avg(1 + len(transitions)) AS answers FROM captions"
+        )["answers"][0]
     (folder / "costs.json").write_text(json.dumps(result, indent=1), encoding="utf-8")
 
 
 if __name__ == "__main__":
     logging.basicConfig(format="%(message)s")
     logging.getLogger("nextscale").setLevel(logging.INFO)
-    measure(
-        Path(sys.argv[1]).resolve(), int(sys.argv[2]), Path(sys.argv[3]) if sys.argv[3:] else None
-    )
+    _, folder_name, kind_name, rows, *media_names = sys.argv
+    media_path = Path(media_names[0]).resolve() if media_names else None
+    measure(Path(folder_name).resolve(), kind_name, int(rows), media_path)

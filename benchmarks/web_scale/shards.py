@@ -1,6 +1,8 @@
-"""Write tars of captioned images. A caption ends with the number of the scene in its image."""
+"""Write the input files. The caption of an image ends with the number of its scene."""
 
+import csv
 import io
+import shutil
 import tarfile
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +15,7 @@ from nextscale.infra.image.pixels import Pixels, decode
 
 TAR_ROWS = 10_000  # This is img2dataset's default.
 TINY_SIDE = 80
+CLIP_S = 13.75  # The mean duration of the clips of Koala-36M (arXiv:2410.08260).
 CROP_PERIOD = 100  # One of this many tiny images is a crop, and half of these are mirrored.
 PLACEHOLDER_PERIOD = 20
 _TEXTURE_SIDE = 2048
@@ -33,6 +36,18 @@ def write_shards(folder: Path, num_rows: int, draw: Draw) -> None:
                     member = tarfile.TarInfo(f"{row:09d}.{suffix}")
                     member.size = len(data)
                     tar.addfile(member, io.BytesIO(data))
+
+
+def write_clips(folder: Path, num_rows: int, video: Path) -> None:
+    """Write a table like that of Koala-36M, whose clips start at different times of one video."""
+    folder.mkdir(parents=True)
+    shutil.copy(video, folder)
+    with (folder / "clips.csv").open("w", encoding="utf-8", newline="") as file:
+        table = csv.writer(file)
+        table.writerow(["videoID", "timestamp"])
+        for row in range(num_rows):
+            start_s = row / num_rows * CLIP_S
+            table.writerow([video.name, f"[{start_s:.3f}, {start_s + CLIP_S:.3f}]"])
 
 
 def web_images(photos: Path) -> Draw:

@@ -1,6 +1,7 @@
 """Replace the networks that a GPU would run, and count requests, in every process of a run."""
 
 import os
+import time
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -12,9 +13,10 @@ import pyarrow as pa
 import torch
 
 from nextscale.infra.store import storage
-from nextscale.operators.columns import append_rows
 from nextscale.operators.image import signature
-from nextscale.operators.models.image_features import ImageFeatures, to_lists
+from nextscale.operators.image.text_in_image import TextInImage
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.pipelines.stages.extract_codes import calibrate_tokenizer
 from nextscale.tokenize_offline import codes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
@@ -30,28 +32,32 @@ _TOPIC_ENERGY = 0.46
 _REQUESTS = {"read": 1, "writing": 1, "open": 2, "read_table": 2, "names": 1, "exists": 1}
 
 
-def for_web_images() -> None:
+def for_real_media() -> None:
     """Replace only the networks. Their inputs are prepared and sent as in a real run."""
     ImageFeatures._load = lambda _, is_text, *__: _encode_texts if is_text else _encode_pixels
     # The check would load the text tokenizer again for each set of prompts.
     ImageFeatures._load_checked = lambda encoder, *, is_text: encoder._load(is_text)
+    Flow.is_raft_on_cpu = False
+    Flow._load_raft = lambda *_: lambda pairs: torch.zeros(len(pairs), *pairs.shape[2:4], 2)
     Latent.prepare = lambda _: None
-    Latent.load = lambda tokenizer, _: SimpleNamespace(codebook=tokenizer.load_codebook())
+    Latent.load = lambda tokenizer, _: SimpleNamespace(
+        codebook=tokenizer.load_codebook(), encode=_encode_latents
+    )
     calibrate_tokenizer.check_calibration = lambda *_: None
-    codes.encode_features = lambda _, images, *__: np.stack(images)
-    codes.quantize = _draw_codes
+    # The real quantizer runs, but a GPU would do its arithmetic.
+    codes.quantize = _timed(codes.quantize)
     _count_requests()
 
 
 def for_tiny_images() -> None:
     """Also skip OCR and the networks' inputs, which would enlarge each tiny image."""
-    for_web_images()
-    ImageFeatures.preprocess = lambda _, batch: batch["file_bytes"].to_pylist()
+    for_real_media()
+    ImageFeatures.preprocess = _list_scenes
     ImageFeatures._tokenize = lambda _, texts: np.zeros((len(texts), 64), np.int64)
-    ImageFeatures.infer = _append_embeddings
-    signature.Signature.__call__ = lambda operator, batch: append_rows(
-        batch, operator.writes, [{"signature": 0.0}] * len(batch)
-    )
+    ImageFeatures.encode_pixels = lambda _, inputs: [row and embed(*row) for row in inputs]
+    ImageFeatures.split_text = lambda _, text: [text]
+    signature._measure = lambda _: {"signature": 0.0}
+    TextInImage._measure = lambda *_: {"text_fraction": 0.0, "num_text_boxes": 0}
 
 
 def embed(scene: int, file_bytes: int) -> np.ndarray:
@@ -64,10 +70,12 @@ def embed(scene: int, file_bytes: int) -> np.ndarray:
     return np.concatenate([np.float32([_SHARED_ENERGY**0.5]), topic, noise])
 
 
-def _append_embeddings(encoder: ImageFeatures, batch: pa.Table, file_sizes: list[int]) -> pa.Table:
+def _list_scenes(_: ImageFeatures, batch: pa.Table) -> list[tuple[int, int]]:
+    """Return the arguments of `embed`. The trial of a server has images without a scene."""
+    if "caption" not in batch.column_names:
+        return [(0, 0)] * len(batch)
     scenes = [int(caption.split()[-1]) for caption in batch["caption"].to_pylist()]
-    vectors = list(map(embed, scenes, file_sizes))
-    return batch.append_column(encoder.writes.field(0), to_lists(vectors, pa.float32()))
+    return list(zip(scenes, batch["file_bytes"].to_pylist(), strict=True))
 
 
 def _encode_pixels(pixels: torch.Tensor) -> torch.Tensor:
@@ -75,29 +83,45 @@ def _encode_pixels(pixels: torch.Tensor) -> torch.Tensor:
     return torch.nn.functional.normalize(pixels[..., ::14, ::14].flatten(1).float() % 2 - 0.5)
 
 
+def _encode_latents(pixels: torch.Tensor) -> torch.Tensor:
+    """Return the cells [n, 16, H / 16, W / 16] of `latent` for pixels [n, 3, H, W]."""
+    return torch.nn.functional.pixel_unshuffle(4 * pixels[:, [0, 1, 2, 0], ::8, ::8], 2)
+
+
 def _encode_texts(ids: torch.Tensor) -> torch.Tensor:
     """Return one vector for all prompts, so that the zero-shot rules have no opinion."""
     return torch.full((len(ids), DIMENSIONS), DIMENSIONS**-0.5)
 
 
-def _draw_codes(_: Any, __: Any, sample_ids: list[str], schedule: Any, *___: Any) -> codes.Encoded:
-    rng = np.random.default_rng(0)
-    inputs, targets = rng.integers(2**32, size=(2, len(sample_ids), schedule.num_codes))
-    return codes.Encoded(inputs, targets, np.ones(targets.shape, np.bool_))
+def _add(name: str, count: int) -> None:
+    """Add to a count of the run, which is the size of a file."""
+    with Path(os.environ[FOLDER_VARIABLE], name).open("ab") as file:
+        file.write(bytes(count))
+
+
+def read_counts(folder: Path) -> dict[str, int]:
+    """Return the requests to the workspace and to the source, and the quantizer's milliseconds."""
+    files = {name: folder / name for name in ("requests", "source_requests", "quantizer_ms")}
+    return {name: file.stat().st_size for name, file in files.items() if file.exists()}
+
+
+def _timed(function: Callable[..., Any]) -> Callable[..., Any]:
+    def call(*arguments: Any) -> Any:
+        started_s = time.thread_time()
+        result = function(*arguments)
+        _add("quantizer_ms", round(1000 * (time.thread_time() - started_s)))
+        return result
+
+    return call
 
 
 def _count_requests() -> None:
-    """Append a byte for each request to the file "requests", or "source_requests" for images."""
-    folder = Path(os.environ[FOLDER_VARIABLE])
-
-    def add(name: str, count: int) -> None:
-        with (folder / name).open("ab") as file:
-            file.write(bytes(count))
+    """Count the requests that an object store would get, for the workspace and for images."""
 
     def counted(method: Callable[..., Any], count: int) -> Callable[..., Any]:
         @wraps(method)
         def call(*arguments: Any, **options: Any) -> Any:
-            add("requests", count)
+            _add("requests", count)
             return method(*arguments, **options)
 
         return call
@@ -108,7 +132,7 @@ def _count_requests() -> None:
 
     def merge_and_count(*ranges: Any) -> Any:
         requests, indices = merge_ranges(*ranges)
-        add("source_requests", len(requests))
+        _add("source_requests", len(requests))
         return requests, indices
 
     storage._merge_ranges = merge_and_count

@@ -6,8 +6,9 @@ main caption from the resulting variants. If all generated variants fail a check
 becomes a further variant.
 """
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -18,7 +19,7 @@ from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import CAPTIONS, CHOICES
 from nextscale.operators.columns import append_rows
-from nextscale.operators.models.image_features import ImageFeatures, features_of
+from nextscale.operators.models.image_features import ImageFeatures, TokenIds, features_of
 from nextscale.operators.vlm.answers import (
     Failure,
     answer_questions,
@@ -38,7 +39,7 @@ from nextscale.operators.vlm.caption_style import (
 )
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.operators.vlm.request import Question, RequestParameters
-from nextscale.operators.vlm.text_match import MISMATCH, measure_matches
+from nextscale.operators.vlm.text_match import MISMATCH, match_tokenized, tokenize_answers
 
 _GIVEN_STYLE = Style(name=GIVEN)
 _NO_CAPTION = {"engine": "none", "checks": []}
@@ -47,6 +48,15 @@ Variant = dict[str, Any]
 """A checked caption, with the fields of `CAPTION_VARIANT`."""
 Plan = list[tuple[FilledStyle, Question | None]]
 """The styles of a row with their questions. A given caption has no question."""
+_Tokenized = Sequence[tuple[Variant, TokenIds]]
+
+
+class _Draft(NamedTuple):
+    """The captions of a row before they are compared with its image."""
+
+    error: Failure | None
+    variants: list[Variant] | None = None  # This is None if the row has no plan.
+    tokenized: _Tokenized = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +135,10 @@ class Caption(RequestParameters):
         features = (self.encoder.column,) if self.encoder else ()
         return (*image, *features, *self._value_columns)
 
+    @property
+    def preprocess_reads(self) -> tuple[str, ...]:
+        return ("image", *self._value_columns)
+
     def prepare(self) -> None:
         prepare_models(self)
 
@@ -134,21 +148,36 @@ class Caption(RequestParameters):
         A row's plan lists its caption styles, each with a question for the model, or with None for
         a given caption (one that came with the sample). Each resulting caption is a variant.
         """
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> list[_Draft]:
+        """Get the answers for each row, check them, and tokenize the usable ones."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         plans = self._plan(batch, errors)  # This also adds failures to `errors`.
         answers = answer_questions(self, batch, _list_questions(plans))
 
-        variants_by_row: dict[int, list[Variant]] = {row: [] for row in plans}
-        generated: list[tuple[int, Variant]] = []
+        drafts = [_Draft(error) for error in errors]
         for row, plan in plans.items():
+            variants = []
+            generated = []
             for filled, question in plan:
                 answer = answers[row, question.key] if question else None
-                variant = to_variant(filled, answer, self.language)
-                variants_by_row[row].append(variant)
+                variants.append(to_variant(filled, answer, self.language))
                 if question:
-                    generated.append((row, variant))
-        self._compare_with_images(batch, generated)
-        if generated:
+                    generated.append(variants[-1])
+            drafts[row] = _Draft(None, variants, self._tokenize_usable(generated))
+        return drafts
+
+    def infer(self, batch: pa.Table, inputs: Iterable[_Draft | None]) -> pa.Table:
+        """Compare the answers from `preprocess` with their images, and append the best captions."""
+        drafts = [draft or _Draft(None) for draft in inputs]
+        earlier_errors = batch["error"].to_pylist()
+        errors = [error or draft.error for error, draft in zip(earlier_errors, drafts, strict=True)]
+        variants_by_row = {
+            row: draft.variants for row, draft in enumerate(drafts) if draft.variants is not None
+        }
+        self._compare_with_images(batch, [draft.tokenized for draft in drafts])
+        if self.asks_model:
             self._fall_back_to_given(batch, variants_by_row)
 
         styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
@@ -176,16 +205,23 @@ class Caption(RequestParameters):
         styles = [style for style in self.all_styles if not style.is_given]
         return [self.request_text(style.fill_example(), (image,)) for style in styles]
 
-    def _compare_with_images(self, batch: pa.Table, variants: list[tuple[int, Variant]]) -> None:
+    def _tokenize_usable(self, variants: Sequence[Variant]) -> _Tokenized:
+        """Return the captions that are to be compared with their image, with their token ids."""
+        if self.encoder is None or self.min_match is None:
+            return []
+        usable = [variant for variant in variants if variant["checks"] == []]
+        ids = tokenize_answers(self.encoder, [variant["text"] for variant in usable])
+        return list(zip(usable, ids, strict=True))
+
+    def _compare_with_images(self, batch: pa.Table, by_row: Sequence[_Tokenized]) -> None:
         """Add the check `mismatch` to the captions that do not fit the image of their row."""
         if self.encoder is None or self.min_match is None:
             return
         features = features_of(batch, self.encoder)
-        passed = [(row, variant) for row, variant in variants if variant["checks"] == []]
-        texts = [variant["text"] for _, variant in passed]
-        images = [np.asarray(features[row]) for row, _ in passed]
-        matches = measure_matches(self.encoder, texts, images)
-        for (_, variant), match in zip(passed, matches, strict=True):
+        captions = [(row, *caption) for row, some in enumerate(by_row) for caption in some]
+        images = [np.asarray(features[row]) for row, _, _ in captions]
+        matches = match_tokenized(self.encoder, [ids for _, _, ids in captions], images)
+        for (_, variant, _), match in zip(captions, matches, strict=True):
             if match < self.min_match:
                 variant["checks"] = [MISMATCH]
 
@@ -194,15 +230,14 @@ class Caption(RequestParameters):
     ) -> None:
         """Append the usable given captions to the rows in which every caption fails a check."""
         values = self._read_values(batch)
-        given: list[tuple[int, Variant]] = []
+        given: list[list[Variant]] = [[] for _ in values]
         for row, variants in variants_by_row.items():
             if variants and all(variant["checks"] for variant in variants):
                 for filled, _ in self._usable_given(values[row]):
-                    given.append((row, to_variant(filled, answer=None, language=self.language)))
-        self._compare_with_images(batch, given)
-        for row, variant in given:
-            if not variant["checks"]:
-                variants_by_row[row].append(variant)
+                    given[row].append(to_variant(filled, answer=None, language=self.language))
+        self._compare_with_images(batch, list(map(self._tokenize_usable, given)))
+        for row, variants in variants_by_row.items():
+            variants.extend(variant for variant in given[row] if not variant["checks"])
 
     def _read_values(self, batch: pa.Table) -> list[dict[str, Any]]:
         """Return each row's values for the prompts, and its given captions if the batch has any."""

@@ -182,6 +182,11 @@ class RequestParameters(Endpoint):
         return self.ask and self.engine == "transformers"
 
     @property
+    def has_two_steps(self) -> bool:
+        """Whether a CPU worker can get the answers, so that a GPU only runs the encoder."""
+        return hasattr(self, "preprocess") and not self.runs_model
+
+    @property
     def needs_device(self) -> bool:
         return self.runs_model or self.match_encoder is not None
 

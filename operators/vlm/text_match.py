@@ -8,6 +8,7 @@ and for a text that exceeds the encoder's context, the best pair of an image and
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -16,7 +17,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.similarity import GENERAL_CAPTION, MAX_CHARACTERS
-from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
+from nextscale.operators.models.image_features import Features, ImageFeatures, TokenIds
 
 MISMATCH = "mismatch"
 """The check that a text fails if its match is too low."""
@@ -33,25 +34,46 @@ def check_text_encoder(encoder: ImageFeatures) -> None:
         ) from None
 
 
+def prepare_images(encoder: ImageFeatures, groups: Sequence[Sequence[Pixels]]) -> list[list[Any]]:
+    """Return the encoder's inputs for each group. An array in several groups gets the same one."""
+    distinct = {id(image): image for group in groups for image in group}
+    images = to_struct(list(distinct.values()))
+    batch = pa.table({"image": images, "error": pa.nulls(len(images), ERROR_TYPE)})
+    inputs = dict(zip(distinct, encoder.preprocess(batch), strict=True))
+    return [[inputs[id(image)] for image in group] for group in groups]
+
+
+def encode_prepared(encoder: ImageFeatures, groups: Sequence[Sequence[Any]]) -> list[Features]:
+    """Return the features [images, d] of `prepare_images`. Each input is encoded once."""
+    distinct = {id(pixels): pixels for group in groups for pixels in group}
+    features = dict(zip(distinct, encoder.encode_pixels(distinct.values()), strict=True))
+    return [np.array([features[id(pixels)] for pixels in group]) for group in groups]
+
+
 def encode_images(encoder: ImageFeatures, groups: Sequence[Sequence[Pixels]]) -> list[Features]:
     """Return the features [images, d] of each group. An array in several groups is encoded once."""
-    distinct = {id(image): image for group in groups for image in group}
-    if not distinct:
-        return []
-    images = to_struct(list(distinct.values()))
-    batch = encoder(pa.table({"image": images, "error": pa.nulls(len(images), ERROR_TYPE)}))
-    features = dict(zip(distinct, features_of(batch, encoder), strict=True))
-    return [np.array([features[id(image)] for image in group]) for group in groups]
+    return encode_prepared(encoder, prepare_images(encoder, groups))
+
+
+def tokenize_answers(encoder: ImageFeatures, texts: Sequence[str]) -> list[TokenIds]:
+    """Return the token ids [pieces, context] of each text, for `match_tokenized`."""
+    return encoder.tokenize_pieces([text[:MAX_CHARACTERS] for text in texts])
 
 
 def measure_matches(
     encoder: ImageFeatures, texts: Sequence[str], image_features: Sequence[Features]
 ) -> list[float]:
     """Return the match of each text with its images, whose features are [images, d] or [d]."""
-    if not texts:
+    return match_tokenized(encoder, tokenize_answers(encoder, texts), image_features)
+
+
+def match_tokenized(
+    encoder: ImageFeatures, pieces_by_text: Sequence[TokenIds], image_features: Sequence[Features]
+) -> list[float]:
+    """Return `measure_matches` for the results of `tokenize_answers`."""
+    if not pieces_by_text:
         return []
     [general] = encoder.encode_prompts([GENERAL_CAPTION])
-    pieces_by_text = encoder.tokenize_pieces([text[:MAX_CHARACTERS] for text in texts])
     encoded = iter(encoder.encode_ids([piece for pieces in pieces_by_text for piece in pieces]))
 
     matches = []

@@ -1,6 +1,6 @@
 """The texts of a clip: its caption, and what happens between two frames (paper, 5.4)."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -31,7 +31,13 @@ from nextscale.operators.vlm.caption_style import (
 )
 from nextscale.operators.vlm.prompt import columns_of, read_prompt
 from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
-from nextscale.operators.vlm.text_match import MISMATCH, encode_images, measure_matches
+from nextscale.operators.vlm.text_match import (
+    MISMATCH,
+    encode_prepared,
+    match_tokenized,
+    prepare_images,
+    tokenize_answers,
+)
 
 TRANSITION = pa.struct(
     [member for member in CAPTION_VARIANT if member.name not in ("style", "weight")]
@@ -66,6 +72,24 @@ class _Plan:
     @property
     def requests(self) -> list[_Request]:
         return [self.caption, *self.transitions] if self.caption else self.transitions
+
+
+class _Comparison(NamedTuple):
+    """A generated text, and the encoder's inputs for it and for the frames of its question."""
+
+    text: Text
+    min_match: float | None
+    ids: Any
+    frames: Any
+
+
+class _Draft(NamedTuple):
+    """The texts of a clip before they are compared with its frames."""
+
+    given: Text | None
+    has_new_caption: bool  # Whether the first generated text is a caption.
+    generated: list[Text]
+    comparisons: list[_Comparison]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,25 +180,39 @@ class Transitions(RequestParameters):
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Append each clip's caption, and the model's texts between consecutive frames."""
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> list[_Draft | Failure | None]:
+        """Return each clip's checked texts with the encoder's inputs, or else its error."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         plans = self._plan(batch, errors)  # This also adds failures to `errors`.
         answers = answer_questions(self, batch, _list_questions(plans))
 
-        texts_by_row: dict[int, list[Text]] = {row: [] for row in plans}
-        answered: list[tuple[Question, Text]] = []
+        drafts: list[_Draft | Failure | None] = list(errors)
         for row, plan in plans.items():
-            for filled, question in plan.requests:
-                text = to_variant(filled, answers[row, question.key], self.language)
-                texts_by_row[row].append(text)
-                answered.append((question, text))
-        self._compare_with_frames(answered)
+            texts = [
+                to_variant(filled, answers[row, question.key], self.language)
+                for filled, question in plan.requests
+            ]
+            comparisons = self._prepare_comparisons(plan, texts)
+            drafts[row] = _Draft(plan.given, plan.caption is not None, texts, comparisons)
+        return drafts
+
+    def infer(self, batch: pa.Table, inputs: Iterable[_Draft | Failure | None]) -> pa.Table:
+        """Compare the texts from `preprocess` with their frames, and append them."""
+        errors: list[Failure | None] = batch["error"].to_pylist()
+        drafts = {}
+        for row, draft in enumerate(inputs):
+            if isinstance(draft, _Draft):
+                drafts[row] = draft
+            else:
+                errors[row] = errors[row] or draft
+        self._compare_with_frames([item for draft in drafts.values() for item in draft.comparisons])
 
         results: list[dict[str, Any]] = [{} for _ in errors]
-        for row, plan in plans.items():
-            caption = plan.given
-            generated = texts_by_row[row]
+        for row, (caption, has_new_caption, generated, _) in drafts.items():
             transitions = generated
-            if plan.caption:
+            if has_new_caption:
                 caption, *transitions = generated
                 # A bad answer is dropped, so that rules do not reject a good clip because of it.
                 if caption["checks"]:
@@ -201,18 +239,28 @@ class Transitions(RequestParameters):
             questions.append(self.request_text(self.caption_style.fill_example(), frames))
         return questions
 
-    def _compare_with_frames(self, answered: Sequence[tuple[Question, Text]]) -> None:
+    def _prepare_comparisons(self, plan: _Plan, texts: Sequence[Text]) -> list[_Comparison]:
+        """Return the encoder's inputs for the answers to a plan that have passed their checks."""
+        if self.match_encoder is None:
+            return []
+        answered = zip((request.question for request in plan.requests), texts, strict=True)
+        passed = [(question, text) for question, text in answered if text["checks"] == []]
+        frames = prepare_images(self.match_encoder, [question.images for question, _ in passed])
+        ids = tokenize_answers(self.match_encoder, [text["text"] for _, text in passed])
+        return [
+            _Comparison(text, question.min_match, *inputs)
+            for (question, text), *inputs in zip(passed, ids, frames, strict=True)
+        ]
+
+    def _compare_with_frames(self, comparisons: Sequence[_Comparison]) -> None:
         """Add the check `mismatch` to the texts that do not fit the frames of their questions."""
         if self.match_encoder is None:
             return
-        passed = [(question, text) for question, text in answered if text["checks"] == []]
-        features = encode_images(self.match_encoder, [question.images for question, _ in passed])
-        matches = measure_matches(
-            self.match_encoder, [text["text"] for _, text in passed], features
-        )
-        for (question, text), match in zip(passed, matches, strict=True):
-            if question.min_match is not None and match < question.min_match:
-                text["checks"] = [MISMATCH]
+        features = encode_prepared(self.match_encoder, [item.frames for item in comparisons])
+        matches = match_tokenized(self.match_encoder, [item.ids for item in comparisons], features)
+        for item, match in zip(comparisons, matches, strict=True):
+            if item.min_match is not None and match < item.min_match:
+                item.text["checks"] = [MISMATCH]
 
     def _given_caption(self, values: Mapping[str, Any]) -> Text | None:
         """Return the checked caption that came with the clip as a `CAPTION_VARIANT`, or None."""

@@ -125,7 +125,7 @@ def _choose_unit_rows(
     # Without `preprocess`, a unit travels with its decoded images, which are large.
     has_small_inputs = 0 < len(stages.preprocessed) == len(stages.device)
     reads = {name for operator in stages.device for name in operator.reads}
-    if has_small_inputs and reads.isdisjoint(MULTI_IMAGE_COLUMNS):
+    if has_small_inputs and reads.isdisjoint({*MULTI_IMAGE_COLUMNS, "candidates"}):
         return gpu_unit_rows or GPU_UNIT_ROWS
     return UNIT_ROWS
 

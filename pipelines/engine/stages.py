@@ -15,6 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from nextscale.infra.schema import CHOICES, CORRECTED
 from nextscale.operators.operator import (
     Operator,
     apply,
@@ -56,7 +57,8 @@ class Stages:
 
         ``stored`` names the columns of the output table, which are always kept.
         """
-        needed = {"sample_id", "error", *stored}
+        # Operators do not declare the optional columns, because they also work without them.
+        needed = {"sample_id", "error", CHOICES, CORRECTED, *stored}
         # An operator that is preprocessed here no longer needs the media (the `TRANSIENT` columns).
         # Other operators need all columns that they read.
         for number, operator in enumerate((*self.device, *self.after)):
