@@ -3,14 +3,16 @@
     python -m benchmarks.driver_simulation [million rows ...]
     python -m benchmarks.driver_simulation ray [million rows ...]
     python -m benchmarks.driver_simulation gpu [million rows ...]
+    python -m benchmarks.driver_simulation clips [million rows ...]
     python -m benchmarks.driver_simulation files [million files ...]
 
 The engine, the records and the sizes of parts and units are those of a run. The driver only
 receives a summary of each unit, so that the rows do not need to exist. By default, Ray does not run
 either: the time is that of our own code, with the conversion of the summaries from Arrow. With
 ``ray``, real workers return them, and the time includes that of Ray's threads in the driver. With
-``gpu``, the units also pass through the three stages of a phase with GPUs. With ``files``, the
-driver divides the files of a folder into parts, after it has listed them.
+``gpu``, the units also pass through the three stages of a phase with GPUs. With ``clips``, they
+also have only 4 rows, as in frame selection. With ``files``, the driver divides the files of a
+folder into parts, after it has listed them.
 
 Each size runs in its own process. Times are CPU times, and memory is the growth of its peak.
 """
@@ -23,7 +25,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar
 
@@ -45,6 +47,8 @@ from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
 PART_ROWS = 100_000  # as in a folder
+CLIP_PART_ROWS = 2000
+CLIP_UNIT_ROWS = 4
 WORKERS = 2
 SCHEMA = pa.schema([column("sample_id", pa.string(), "", ""), ERROR])
 
@@ -60,9 +64,15 @@ class Parts:
         return InputPart(f"simulated/{number:05d}", (f"version {number}",))
 
 
+def rows_per_part(kind: str) -> int:
+    return CLIP_PART_ROWS if kind == "clips" else PART_ROWS
+
+
 def make_phase(num_parts: int, kind: str, unit_rows: int | None = None) -> Phase:
-    num_gpus = 1 if kind == "gpu" else 0
+    num_gpus = 1 if kind in ("gpu", "clips") else 0
     pool = Pool(workers=num_gpus or WORKERS, num_gpus=num_gpus, unit_rows=unit_rows)
+    if kind == "clips":
+        pool = replace(pool, unit_rows=unit_rows or CLIP_UNIT_ROWS, batch_rows=CLIP_UNIT_ROWS)
     return Phase(
         table="scores/simulated/empty",
         key="sample_id",
@@ -75,7 +85,7 @@ def make_phase(num_parts: int, kind: str, unit_rows: int | None = None) -> Phase
     )
 
 
-def skip_rows() -> None:
+def skip_rows(part_rows: int = PART_ROWS) -> None:
     """Replace the work on rows in this process."""
     counts = dict.fromkeys(("num_failed", "num_retried", "num_recovered"), "0")
 
@@ -85,12 +95,12 @@ def skip_rows() -> None:
         return workers.Work(unit, num_rows, batches=[[num_rows, 0.0, 0.0]])
 
     def compact(job: Job, part: int, unit_rows: list[range]) -> workers.FinishedPart:
-        return workers._describe(job, part, PART_ROWS, {"version": f"{part:032}"} | counts)
+        return workers._describe(job, part, part_rows, {"version": f"{part:032}"} | counts)
 
     workers.UnitWorker.compute = compute  # type: ignore[method-assign]
     workers.UnitWorker.prepare = compute  # type: ignore[method-assign]
     workers.compact = compact
-    workers.count = lambda job, part, **_: PART_ROWS
+    workers.count = lambda job, part, **_: part_rows
     Storage.write_part = lambda *_: ""  # type: ignore[method-assign]
 
 
@@ -164,16 +174,18 @@ def index_files(storage: Storage, num_files: int) -> int:
 
 def simulate(num_parts: int, kind: str) -> None:
     """Run a phase with this many parts, and print the driver's costs."""
-    with_ray = kind in ("ray", "gpu")
+    with_ray = kind in ("ray", "gpu", "clips")
     if with_ray:
         start_ray()
     if kind != "files":
-        skip_rows()
+        skip_rows(rows_per_part(kind))
     if kind == "rows":
         skip_ray()
     with tempfile.TemporaryDirectory() as folder, session() if with_ray else nullcontext():
         if kind != "files":
-            execution.run_phase(Storage(f"{folder}/first"), make_phase(1, kind, PART_ROWS // 2))
+            execution.run_phase(
+                Storage(f"{folder}/first"), make_phase(1, kind, rows_per_part(kind) // 2)
+            )
         before_s, before_mib = time.process_time() - Summaries.excluded_s, peak_mib()
         if kind == "files":
             num_rows = index_files(Storage(folder), num_parts * PART_ROWS)
@@ -192,7 +204,8 @@ def main(kind: str = "rows", *sizes: str) -> None:
     if kind[0].isdigit():
         kind, sizes = "rows", (kind, *sizes)
     for million in sizes or ("1", "10", "100"):
-        command = [sys.executable, __file__, "--parts", str(round(float(million) * 10)), kind]
+        num_parts = round(float(million) * 1e6 / rows_per_part(kind))
+        command = [sys.executable, __file__, "--parts", str(num_parts), kind]
         subprocess.run(command, check=True)
 
 

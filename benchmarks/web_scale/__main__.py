@@ -1,15 +1,16 @@
-"""The starter from tars to packs on Ray: how its time grows, and a plan for a billion images.
+"""The paper's recipes from files to packs on Ray: how their time grows, and a plan for its job.
 
-    python -m benchmarks.web_scale PHOTOS WORK [--tiny-rows 30000 1000000] [--web-rows 500 3500]
+    python -m benchmarks.web_scale PHOTOS VIDEO WORK [--tiny-rows 30000 1000000] ...
 
-PHOTOS is a folder of JPEG files. WORK keeps the results of each run, which is not repeated.
+PHOTOS is a folder of JPEG files, and VIDEO has at least 28 s in 720p. WORK keeps the results of
+each run, which is not repeated. An interrupted run resumes.
 
 - Tiny images with planted crops and placeholders measure the steps that depend on all rows.
-- Web images measure the work on pixels. The difference between two runs leaves out the start.
+- Web images and clips measure the work on pixels. The difference of two runs leaves out the start.
 - Units without rows measure the driver, whose time in a small session is mostly polling.
 
-With only one size of images, the start of a run counts as work on its rows, so the plan is too
-high. CPU times cover all processes, including Ray's. The speeds of a GPU are assumptions.
+With only one size, the start of a run counts as work on its rows, so the plan is too high. CPU
+times cover all processes, including Ray's. The speeds of a GPU are assumptions.
 """
 
 import argparse
@@ -17,32 +18,44 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import faiss
 import numpy as np
 
+from benchmarks.web_scale.measure import OTHER
 from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
 
-IMAGES = 1e9
-KEPT_FRACTION = 0.7
 CORES = 1000
 GPU_COUNTS = (8, 64)
-# These are assumptions for an H100: SigLIP 2 base with NIMA, and the autoencoder of `latent`.
-GPU_SECONDS = {"scores": 1 / 5000, "tokens": 1.3e-3}
-PHASES = ("samples", "scores", "captions", "documents", "tokens")
-KEPT_STEPS = ("captions", "caption_decisions", "documents", "tokens", "packs")
+IMAGES = 1e9
+KEPT_IMAGES = 0.7e9
+CLIPS = 36e6
+KEPT_CLIPS = 5.3e6  # Paper, 5.4.
+# These are assumptions for an H100. The tokenizer's seconds at level 256 are estimated from its
+# operations (tests/tokenize_offline/test_gpu_work.py), and so are those to launch them.
+ENCODER_S = 1 / 5000  # SigLIP 2 base, for an image or a text.
+RAFT_S = {128: 0.5e-3, 256: 2e-3}  # For a pair of frames, by their short side.
+TOKENIZER_S = 1.3e-3
+TOKENIZER_LAUNCH_S = 0.24e-3
+ANSWER_S = 0.1  # Qwen3-VL-8B writes 3,000 tokens per second, and 300 for each answer.
+CLIP_CANDIDATES = 7  # A clip has a candidate every 2 s.
+
+PHASES = ("samples", "scores", "frames", "captions", "documents", "tokens")
+KEPT_STEPS = ("frames", "captions", "caption_decisions", "documents", "tokens", "packs")
+PIXEL_STEPS = ("scores", "captions", "documents", "tokens")
 # How often the measured time per row is needed for all images. The perceptual search grows with the
 # power 1.3 (see BENCHMARKS.md). A row compares at most 4 thumbnails, and about 2 in these runs.
 GROWTH = {"perceptual": 20, "cropped": 2}
 DIMENSIONS = 768
 Run = dict[str, Any]
-EMPTY_RUN: Run = {"funnel": {"seen": 0, "kept": 0}, "steps": {}}
+EMPTY_RUN: Run = {"funnel": {"seen": 0, "kept": 0}, "steps": {}, "query": {}}
 
 
 class Step(NamedTuple):
-    """What a step needs for all images."""
+    """What a step needs for all rows."""
 
     cpu_s: float
     driver_s: float
@@ -61,22 +74,24 @@ class Step(NamedTuple):
         )
 
 
-def run_starter(folder: Path, num_rows: int, photos: Path | None = None) -> Run:
+def run_recipe(work: Path, kind: str, num_rows: int, *media: Path) -> Run:
     """Return the costs of a run, which is measured in a new process unless they are stored."""
+    folder = work / f"{kind}-{num_rows}"
     if not (folder / "costs.json").exists():
-        arguments = [folder, num_rows, photos] if photos else [folder, num_rows]
-        command = [sys.executable, "-m", "benchmarks.web_scale.measure", *map(str, arguments)]
-        subprocess.run(command, check=True)
+        arguments = map(str, (folder, kind, num_rows, *media))
+        subprocess.run(
+            [sys.executable, "-m", "benchmarks.web_scale.measure", *arguments], check=True
+        )
     return json.loads((folder / "costs.json").read_text(encoding="utf-8"))
 
 
 def measure_driver(work: Path, num_rows: int) -> dict[str, float]:
-    """Return the driver's CPU seconds per row for phases with GPUs ("gpu") and without ("ray")."""
+    """Return the driver's CPU seconds per row for each kind of `driver_simulation`."""
     path = work / "driver.json"
     if not path.exists():
         seconds = {}
-        millions = str(num_rows / 1e6)
-        for kind in ("ray", "gpu"):
+        for kind, fraction in (("ray", 1), ("gpu", 1), ("clips", 0.04)):
+            millions = str(fraction * num_rows / 1e6)
             command = [sys.executable, "-m", "benchmarks.driver_simulation", kind, millions]
             output = subprocess.check_output(command, text=True)
             seconds[kind] = float(output.partition("per million:")[2].split()[0]) / 1e6
@@ -84,14 +99,23 @@ def measure_driver(work: Path, num_rows: int) -> dict[str, float]:
     return json.loads(path.read_text(encoding="utf-8"))
 
 
-def per_row(runs: list[Run], step: str, amount: str) -> float:
-    """Return how much of an amount each additional row of a step has cost."""
+def growth(runs: list[Run], counted: str, read: Callable[[Run], float]) -> float:
+    """Return how much a value has grown with each additional row that the funnel has counted."""
     small = runs[0] if len(runs) > 1 else EMPTY_RUN
     large = runs[-1]
-    counted = "kept" if step in KEPT_STEPS else "seen"
     num_rows = large["funnel"][counted] - small["funnel"][counted]
-    difference = large["steps"][step].get(amount, 0) - small["steps"].get(step, {}).get(amount, 0)
-    return max(0.0, difference / num_rows)
+    return max(0.0, (read(large) - read(small)) / num_rows)
+
+
+def per_row(runs: list[Run], step: str, amount: str) -> float:
+    """Return how much of an amount a row of a step costs, without the quantizer's arithmetic."""
+
+    def read(run: Run) -> float:
+        amounts = run["steps"].get(step, {})
+        on_gpu_s = amounts.get("quantizer_ms", 0) / 1000 if amount in ("cpu_s", "device_s") else 0
+        return amounts.get(amount, 0) - on_gpu_s
+
+    return growth(runs, "kept" if step in KEPT_STEPS else "seen", read)
 
 
 def time_search() -> float:
@@ -105,38 +129,78 @@ def time_search() -> float:
     return (time.process_time() - started_s) / (4096 * len(vectors)) * num_products
 
 
-def plan_step(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, float]) -> Step:
+def plan_images(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, float]) -> Step:
     """Extrapolate a step to `IMAGES`."""
-    num_rows = IMAGES * (KEPT_FRACTION if name in KEPT_STEPS else 1)
-    runs = web if name in ("scores", "documents", "tokens") else tiny
-    row_cpu_s = GROWTH.get(name, 1) * per_row(runs, name, "cpu_s")
+    num_rows = KEPT_IMAGES if name in KEPT_STEPS else IMAGES
+    runs = web if name in PIXEL_STEPS else tiny
+    gpu_s = {"scores": ENCODER_S, "captions": ANSWER_S + 3 * ENCODER_S, "tokens": TOKENIZER_S}
+    cpu_s = GROWTH.get(name, 1) * per_row(runs, name, "cpu_s")
     if name == "cropped":
-        row_cpu_s += time_search()
+        cpu_s += time_search()
     row_driver_s = per_row(tiny, name, "driver_s")
     if name in PHASES:
-        row_driver_s = driver_s["gpu" if name in GPU_SECONDS else "ray"]
-    row_requests = per_row(tiny, name, "requests") + per_row(web, name, "source_requests")
-    return Step(
-        cpu_s=num_rows * row_cpu_s,
-        driver_s=num_rows * row_driver_s,
-        feeding_s=num_rows * per_row(web, name, "device_s"),
-        gpu_s=num_rows * GPU_SECONDS.get(name, 0),
-        requests=num_rows * row_requests,
-        size_bytes=num_rows * per_row(web if name == "packs" else runs, name, "bytes"),
+        row_driver_s = driver_s["gpu" if name in gpu_s else "ray"]
+    launch_s = TOKENIZER_LAUNCH_S if name == "tokens" else 0
+    row = Step(
+        cpu_s=cpu_s,
+        driver_s=row_driver_s,
+        feeding_s=per_row(web, name, "device_s") + launch_s,
+        gpu_s=gpu_s.get(name, 0),
+        requests=per_row(tiny, name, "requests") + per_row(web, name, "source_requests"),
+        size_bytes=per_row(web if name == "packs" else runs, name, "bytes"),
     )
+    return Step(*(num_rows * amount for amount in row))
+
+
+def plan_clips(name: str, clips: list[Run], driver_s: dict[str, float]) -> Step:
+    """Extrapolate a step to `CLIPS`. Their frames have the level 512, with 4 times the pixels."""
+    funnel = clips[-1]["funnel"]
+    num_frames = funnel["frames clips-512"] / funnel["kept"]
+    gpu_s = {
+        "scores": 4 * (RAFT_S[256] + ENCODER_S),
+        "frames": 2 * CLIP_CANDIDATES * RAFT_S[128],
+        "captions": clips[-1]["answers"] * (ANSWER_S + 4 * ENCODER_S),
+        "tokens": num_frames * 4 * TOKENIZER_S,
+    }
+    launch_s = num_frames * 4 * TOKENIZER_LAUNCH_S if name == "tokens" else 0
+    # The scores of clips need two passes, because the gate of the second reads `motion`.
+    num_passes = 2 if name == "scores" else 1
+    row = Step(
+        cpu_s=per_row(clips, name, "cpu_s"),
+        driver_s=num_passes * driver_s["clips" if name in gpu_s else "ray"],
+        feeding_s=per_row(clips, name, "device_s") + launch_s,
+        gpu_s=gpu_s.get(name, 0),
+        requests=per_row(clips, name, "requests") + per_row(clips, name, "source_requests"),
+        size_bytes=per_row(clips, name, "bytes"),
+    )
+    return Step(*((KEPT_CLIPS if name in KEPT_STEPS else CLIPS) * amount for amount in row))
 
 
 def print_growth(tiny: list[Run]) -> None:
-    print("| images | CPU ms per row | largest task | crops found | wrong groups | largest group |")
-    print("|---" * 6 + "|")
+    names = "images|attempts|CPU ms per row|largest task|driver|crops found|wrong groups"
+    print(f"| {names.replace('|', ' | ')} | largest group |")
+    print("|---" * 8 + "|")
     for run in tiny:
         planted = run["planted"]
-        task_gb = max(step["task_gb"] for step in run["steps"].values())
-        print(
-            f"| {run['rows']:,} | {1000 * run['total']['cpu_s'] / run['rows']:.1f} | "
-            f"{task_gb:.1f} GB | {planted['found']:,} of {planted['crops']:,} | "
-            f"{planted['wrong']} | {planted['largest_group']:,} |"
+        steps = run["steps"].values()
+        cpu_s = sum(step.get("cpu_s", 0) for step in steps)
+        task_gb, driver_gb = (
+            max(step[name] for step in steps) for name in ("task_gb", "driver_gb")
         )
+        print(
+            f"| {run['rows']:,} | {run['attempts']} | {1000 * cpu_s / run['rows']:.1f} | "
+            f"{task_gb:.1f} GB | {driver_gb:.1f} GB | {planted['found']:,} of {planted['crops']:,} "
+            f"| {planted['wrong']} | {planted['largest_group']:,} |"
+        )
+
+
+def print_first_query(tiny: list[Run]) -> None:
+    cpu_s = IMAGES * growth(tiny, "seen", lambda run: run["query"].get("cpu_s", 0))
+    size_bytes = IMAGES * growth(tiny, "seen", lambda run: run["query"].get("bytes", 0))
+    print(
+        f"\nThe first SQL query needs {cpu_s / 3600:.1f} CPU hours on one machine, and "
+        f"{size_bytes / 1e9:,.0f} GB of its memory or disk."
+    )
 
 
 def print_plan(steps: dict[str, Step]) -> None:
@@ -167,18 +231,25 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("photos", type=Path)
+    parser.add_argument("video", type=Path)
     parser.add_argument("work", type=Path)
     parser.add_argument("--tiny-rows", type=int, nargs="+", default=[30_000, 1_000_000])
     parser.add_argument("--web-rows", type=int, nargs="+", default=[500, 3500])
+    parser.add_argument("--clip-rows", type=int, nargs="+", default=[8, 48])
     parser.add_argument("--driver-rows", type=int, default=500_000)
     options = parser.parse_args()
 
     work = options.work
-    tiny = [run_starter(work / f"tiny-{rows}", rows) for rows in options.tiny_rows]
-    web = [run_starter(work / f"web-{rows}", rows, options.photos) for rows in options.web_rows]
+    web = [run_recipe(work, "web", rows, options.photos) for rows in options.web_rows]
+    clips = [run_recipe(work, "clips", rows, options.video) for rows in options.clip_rows]
     driver_s = measure_driver(work, options.driver_rows)
+    tiny = [run_recipe(work, "tiny", rows) for rows in options.tiny_rows]
     print_growth(tiny)
-    print_plan({name: plan_step(name, web, tiny, driver_s) for name in tiny[-1]["steps"]})
+    image_steps = [name for name in tiny[-1]["steps"] if name != OTHER]
+    print_plan({name: plan_images(name, web, tiny, driver_s) for name in image_steps})
+    print_first_query(tiny)
+    clip_steps = [name for name in clips[-1]["steps"] if name in (*PHASES, "packs")]
+    print_plan({name: plan_clips(name, clips, driver_s) for name in clip_steps})
 
 
 if __name__ == "__main__":
