@@ -207,9 +207,10 @@ CASES = {
         r"\| 1\.5B \| built-in \| 64 \| 0 \| # GB \| #% \|(?s:.*)1\.5B, loss: # GB",
     ),
     "web_scale": Case(
-        "web_scale <jpegs> work --tiny-rows 100 --web-rows 8 --driver-rows 100000",
+        "web_scale <jpegs> <long_video> work --tiny-rows 100 --web-rows 8 --clip-rows 2"
+        " --driver-rows 100000",
         r"\| 1 of 1 \| 0 \| 5 \|(?s:.*)\| `packs` \|(?s:.*)1,000 cores and 64 GPUs need # hours",
-        needs=("siglip2", "sd_vae"),
+        needs=("siglip2",),
     ),
 }
 WITHOUT_CASE = {
@@ -248,6 +249,11 @@ def tiny_encoder(tmp_path_factory: pytest.TempPathFactory) -> str:
     from tests.operators.models.test_image_features import save_siglip
 
     return save_siglip(tmp_path_factory.mktemp("encoder") / "siglip", seed=0)
+
+
+@pytest.fixture
+def long_video(assets: Path) -> Path:
+    return assets / "videos/bbb_0_30.webm"
 
 
 @pytest.fixture

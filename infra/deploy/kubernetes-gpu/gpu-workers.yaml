@@ -10,6 +10,7 @@
       spec:
         # The other pods lack this toleration, so that they cannot keep an idle GPU node running.
         tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
+        securityContext: {fsGroup: 1000}
         containers:
           - name: ray-worker
             image: nextscale:0.1.0
@@ -22,12 +23,19 @@
             resources:
               requests: {cpu: "32", memory: 256Gi}
               limits: {memory: 256Gi, nvidia.com/gpu: "8"}
-            volumeMounts: [{name: weights, mountPath: /weights, readOnly: true}]
-        volumes: [{name: weights, persistentVolumeClaim: {claimName: nextscale-weights}}]
+            volumeMounts:
+              - {name: weights, mountPath: /weights, readOnly: true}
+              - {name: scratch, mountPath: /tmp}
+        volumes:
+          - {name: weights, persistentVolumeClaim: {claimName: nextscale-weights, readOnly: true}}
+          - name: scratch
+            ephemeral:
+              volumeClaimTemplate:
+                spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
 # The driver compares the weights with those of earlier runs.
 - op: add
   path: /spec/rayClusterSpec/headGroupSpec/template/spec/volumes/-
-  value: {name: weights, persistentVolumeClaim: {claimName: nextscale-weights}}
+  value: {name: weights, persistentVolumeClaim: {claimName: nextscale-weights, readOnly: true}}
 - op: add
   path: /spec/rayClusterSpec/headGroupSpec/template/spec/containers/0/volumeMounts/-
   value: {name: weights, mountPath: /weights, readOnly: true}

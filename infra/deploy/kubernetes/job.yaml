@@ -32,14 +32,21 @@ spec:
       rayStartParams: {num-cpus: "0"}  # only for the driver, which needs memory
       template:
         spec:
+          securityContext: {fsGroup: 1000}
           containers:
             - name: ray-head
               image: nextscale:0.1.0
               securityContext: *restricted
               envFrom: [{secretRef: {name: nextscale-s3}}]
               resources: {requests: {cpu: "4", memory: 16Gi}, limits: {memory: 16Gi}}
-              volumeMounts: [{name: recipe, mountPath: /recipe}]
-          volumes: [{name: recipe, configMap: {name: nextscale-recipe}}]
+              volumeMounts: [{name: recipe, mountPath: /recipe}, {name: scratch, mountPath: /tmp}]
+          volumes:
+            - {name: recipe, configMap: {name: nextscale-recipe}}
+            - &scratch                # Ray and DuckDB spill here. It is deleted with its pod.
+              name: scratch
+              ephemeral:
+                volumeClaimTemplate:
+                  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
     workerGroupSpecs:
       - groupName: cpu
         replicas: 1
@@ -48,9 +55,12 @@ spec:
         rayStartParams: {}
         template:
           spec:
+            securityContext: {fsGroup: 1000}
+            volumes: [*scratch]
             containers:
               - name: ray-worker
                 image: nextscale:0.1.0
                 securityContext: *restricted
                 envFrom: [{secretRef: {name: nextscale-s3}}]
                 resources: {requests: {cpu: "32", memory: 128Gi}, limits: {memory: 128Gi}}
+                volumeMounts: [{name: scratch, mountPath: /tmp}]

@@ -488,8 +488,8 @@ def test_small_sources_share_connections(
     monkeypatch.setattr(databases, "borrow", connect)
 
     in_tasks = decided(tmp_path / "tasks", rows, config, per_part=4)
-    # The driver has one connection. Cut-offs, fingerprints and decisions each need a pass of tasks.
-    assert connect.call_count == 1 + 3 * num_tasks
+    # The driver has one connection. Both cut-offs, the fingerprints and the decisions need a pass.
+    assert connect.call_count == 1 + 4 * num_tasks
 
     monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", 100)
     assert in_tasks == decided(tmp_path / "driver", rows, config, per_part=4)

@@ -44,7 +44,6 @@ from nextscale.pipelines.engine.pool import Pool, RunCosts
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.engine.workers import Work
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
@@ -255,14 +254,12 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
 def test_small_units_share_a_task_but_keep_their_own_files(recipe, tmp_path, monkeypatch):
     *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
     datasets = Mock(wraps=on_ray._staged_dataset)
-    commits = Mock(wraps=UnitQueue.commit)
     monkeypatch.setattr(on_ray, "_staged_dataset", datasets)
-    monkeypatch.setattr(UnitQueue, "commit", lambda *arguments: commits(*arguments))
     pool = {"num_gpus": 1, "workers": 1, "cpu_workers": 1, "unit_rows": 1, "batch_rows": 1}
-    _, record, staged = score(recipe, tmp_path / "ws", materialize, (Width(),), **pool)
+    recipe, record, staged = score(recipe, tmp_path / "ws", materialize, (Width(),), **pool)
     assert staged == fused
     assert [call.kwargs["num_blocks"] for call in datasets.mock_calls] == [2]
-    assert commits.call_count == record.num_rows > 8
+    assert run_of(recipe.storage, record)["units"] == record.num_rows > 8
 
 
 def test_tasks_with_large_units_end_early_and_the_next_round_gives_them_fewer(monkeypatch):
