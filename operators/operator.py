@@ -366,8 +366,15 @@ def _suggest_fix(error: Exception, batch: pa.Table) -> str:
 
 def has_two_steps(operator: Operator) -> bool:
     """Return whether an operator divides its work into ``preprocess`` and ``infer``."""
-    has_methods = hasattr(operator, "preprocess") and hasattr(operator, "infer")
-    return getattr(operator, "has_two_steps", has_methods)  # An adapter depends on its operator.
+    if not hasattr(operator, "preprocess"):
+        return False
+    # A subclass that only replaces `__call__` would be skipped by the steps that it inherits.
+    for class_ in type(operator).__mro__:
+        if "infer" in vars(class_):
+            return getattr(operator, "has_two_steps", True)  # An adapter depends on its operator.
+        if "__call__" in vars(class_):
+            break
+    return False
 
 
 def preprocess(operator: Any, batch: pa.Table) -> list[Any]:

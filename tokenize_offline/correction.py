@@ -231,7 +231,7 @@ def _download(
     import torch
 
     joined = [torch.cat(scales, dim=1) for scales in (*inputs, *targets)]
-    values = torch.cat([codes.flatten() for codes in joined]).cpu().numpy()
+    values = torch.cat([codes.flatten() for codes in joined]).long().cpu().numpy()
     pieces = np.split(values, np.cumsum([codes.numel() for codes in joined])[:-1])
     arrays = [piece.reshape(codes.shape) for piece, codes in zip(pieces, joined, strict=True)]
     return list(zip(arrays[: len(inputs)], arrays[len(inputs) :], strict=True))

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -14,6 +15,7 @@ from nextscale.operators.models.image_features import ImageFeatures, require_enc
 EMBEDDINGS = "embeddings"
 PLACES = "embedding_places"
 _SHORT_SIDE = 512  # Pixels of a decoded image's short side, as in `Probe`.
+_SAMPLES_AT_ONCE = 8  # A single page may have a hundred images.
 
 _Images = tuple[list[float], list[Any]]  # The places of a sample's images, and their pixels.
 
@@ -66,10 +68,14 @@ class InnerEmbeddings:
 
     def infer(self, batch: pa.Table, inputs: Iterable[_Images | None]) -> pa.Table:
         """Encode the results of `preprocess`, and append both columns."""
-        samples = [images or ([], []) for images in inputs]
-        places = [sample_places for sample_places, _ in samples]
-        groups = [pixels for _, pixels in samples]
-        embeddings = require_encoder(self.model).encode_groups(groups, pa.float16())
+        model = require_encoder(self.model)
+        samples = (images or ([], []) for images in inputs)
+        places = []
+        chunks = []
+        while some := list(islice(samples, _SAMPLES_AT_ONCE)):
+            places += [sample_places for sample_places, _ in some]
+            chunks.append(model.encode_groups([pixels for _, pixels in some], pa.float16()))
+        embeddings = pa.chunked_array(chunks, self.writes.field(EMBEDDINGS).type)
         batch = batch.append_column(self.writes.field(EMBEDDINGS), embeddings)
         places_field = self.writes.field(PLACES)
         return batch.append_column(places_field, pa.array(places, places_field.type))

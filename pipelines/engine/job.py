@@ -6,10 +6,11 @@ so reusable rows and stored model answers are also looked up in the logged parts
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -38,6 +39,11 @@ from nextscale.pipelines.engine.table import stored
 REMOTE_READ_THREADS = 16  # How many unit files are read from an object store at once.
 
 
+class _OldParts(NamedTuple):
+    candidates: Sequence[int]
+    slices: list[int]
+
+
 @dataclass(frozen=True)
 class Job:
     """A phase as the workers see it, with its storage and the version of the table to build on."""
@@ -53,14 +59,42 @@ class Job:
     # A name for the files of `unit_inputs`, which only this run may read, or "" for none.
     inputs_name: str = ""
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Include the values that need all parts, so that no worker has to compute them."""
+        return vars(self) | {"_old_parts": self._old_parts, "is_remote": self.is_remote}
+
     @cached_property
-    def _old_parts_by_prefix(self) -> dict[str, list[int]]:
-        """The numbers of the previous version's parts, by their origin and by its prefixes."""
-        numbers = defaultdict(list)
-        for number, part in enumerate(self.previous.parts if self.previous else ()):
+    def is_remote(self) -> bool:
+        """Whether loading rows waits for a network."""
+        return not self.storage.is_local or self.phase.input.is_remote
+
+    @cached_property
+    def _old_parts(self) -> tuple[_OldParts, ...]:
+        """The results of `old_parts` and `old_slices` for all parts, if there is an old version."""
+        if self.previous is None:
+            return ()
+        by_prefix = defaultdict(list)
+        for number, part in enumerate(self.previous.parts):
             for name in dict.fromkeys((part.origin, *_origin_prefixes(part.origin))):
-                numbers[name].append(number)
-        return dict(numbers)
+                by_prefix[name].append(number)
+        origins = (self.phase.input.part(number).origin for number in range(self.phase.num_parts))
+        return tuple(self._find_old_parts(origin, by_prefix) for origin in origins)
+
+    def _find_old_parts(self, origin: str, by_prefix: Mapping[str, list[int]]) -> _OldParts:
+        """Look a part up among the old parts' numbers, by their origins and their prefixes."""
+        source_part, layout, source = _origin_prefixes(origin)
+        slices = by_prefix.get(source_part, [])
+        if layout not in by_prefix:
+            # The source was compacted, so rows may come from any of its parts, which are adjacent.
+            numbers = by_prefix.get(source)
+            return _OldParts(range(numbers[0], numbers[-1] + 1) if numbers else (), slices)
+
+        # A source part that has grown may be divided into more slices than before.
+        candidates = list(by_prefix.get(origin) or slices)
+        # Add the source parts from which samples have moved here since the previous version.
+        for moved_from in earlier_origins(self._new_moves, source_part):
+            candidates += by_prefix.get(moved_from, [])
+        return _OldParts(candidates, slices)
 
     @cached_property
     def _new_moves(self) -> list[Moves]:
@@ -75,24 +109,11 @@ class Job:
         of the source part ``photos/c1-00003``, in the layout ``photos/c1-``. Normally, the only
         match is the previous part with the same origin.
         """
-        by_prefix = self._old_parts_by_prefix
-        origin = self.phase.input.part(number).origin
-        source_part, layout, source = _origin_prefixes(origin)
-        if layout not in by_prefix:
-            # The source was compacted, so rows may come from any of its parts.
-            return by_prefix.get(source, [])
-
-        # A source part that has grown may be divided into more slices than before.
-        candidates = list(by_prefix.get(origin) or by_prefix.get(source_part, []))
-        # Add the source parts from which samples have moved here since the previous version.
-        for moved_from in earlier_origins(self._new_moves, source_part):
-            candidates += by_prefix.get(moved_from, [])
-        return candidates
+        return list(self._old_parts[number].candidates) if self.previous else []
 
     def old_slices(self, number: int) -> list[int]:
         """Return the numbers of all previous slices of the source part of part ``number``."""
-        source_part, _, _ = _origin_prefixes(self.phase.input.part(number).origin)
-        return self._old_parts_by_prefix.get(source_part, [])
+        return self._old_parts[number].slices if self.previous else []
 
     def current(self, number: int) -> Part | None:
         """Return the stored part ``number`` if it is up to date, and otherwise None."""

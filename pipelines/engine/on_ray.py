@@ -219,7 +219,7 @@ def _staged_dataset(
     dataset.context.target_max_block_size = None
     dataset = _map_tasks(dataset, _prepare_units, job, sized, sized.pool.cpu_workers, MAX_RETRIES)
 
-    units_per_batch = max(_units_per_batch(sized, units), len(units) // num_blocks)
+    units_per_batch = _units_per_batch(sized, units)
     options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": units_per_batch}
     counts = _count_actors(sized, sized.pool.workers, num_blocks)
     dataset = _map_actors(dataset, _infer_units, job, counts, MAX_RETRIES, **options)

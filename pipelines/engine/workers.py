@@ -483,7 +483,7 @@ class UnitWorker:
         if unit.get("is_watched"):  # The unit has crashed a worker before.
             yield from self._load_watched(unit["number"], batches)
             return
-        if storage.is_local and not phase.input.is_remote:
+        if not self.job.is_remote:
             # Reading local files ahead in a thread costs more than it saves: passing the
             # interpreter's lock between threads took 10% of the time.
             for rows in batches:

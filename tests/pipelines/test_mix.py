@@ -28,7 +28,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.lab.tokenizer_training.image_sources import open_documents
 from nextscale.pipelines.mixtures import mix
-from nextscale.pipelines.stages.pack import held_out
+from nextscale.pipelines.stages.pack import split_roles
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -611,7 +611,7 @@ def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
 
     # With a limit below 12 pages, the shared image counts as a logo and relates no pages.
     shutil.rmtree("workspace/held_out")
-    monkeypatch.setattr(held_out, "MAX_SPLIT_KEYS", 11)
+    monkeypatch.setattr(split_roles, "MAX_SPLIT_KEYS", 11)
     assert not held_out_keys("pages", "related", hold_out=0.3)
 
 

@@ -12,12 +12,14 @@ from nextscale.infra.sequence.paper_schedules import (
 from nextscale.lab.tokenizer_training.images import NamedImage, random_crop
 from nextscale.tokenize_offline.codes import (
     decode,
+    encode_features,
     extract,
     per_scale,
+    quantize,
     read_stored,
     reduce_by_area,
 )
-from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.correction import Batch, Correction, draw_noise
 from nextscale.tokenize_offline.metrics import mse
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from tests.schedules import first_scales
@@ -50,15 +52,20 @@ def test_images_of_a_batch_may_have_different_noise_rates(
     images = crops(sample_images, (256, 256), 4)
     ids = ["a", "b", "c", "d"]
     rates = [0.6, 0.0, 0.6, 1.0]
-    mixed = extract(tokenizer, images, ids, SQUARE, Correction(), batch_rows=3, rates=rates)
+    draws = [
+        draw_noise(id_, SQUARE, Correction(rate=rate), None).draws
+        for id_, rate in zip(ids, rates, strict=True)
+    ]
+    batch = Batch(encode_features(tokenizer, images, SQUARE, 3, "auto"), SQUARE, np.stack(draws))
+    [(inputs, targets)] = quantize(tokenizer, [batch], Correction(), 3)
     for i, rate in enumerate(rates):
         # The settings are the schedule, the noise and `batch_rows`.
         settings = (SQUARE, Correction(rate=rate), 3)
         alone = extract(tokenizer, images[i : i + 1], ids[i : i + 1], *settings)
-        for name in ("input_codes", "target_codes", "sampled"):
-            assert np.array_equal(getattr(mixed, name)[i], getattr(alone, name)[0])
+        assert np.array_equal(inputs[i], alone.input_codes[0])
+        assert np.array_equal(targets[i], alone.target_codes[0])
     # Image 1 has the rate 0, so none of its codes is sampled.
-    assert not mixed.sampled[1].any()
+    assert np.array_equal(inputs[1], targets[1])
 
 
 @pytest.mark.parametrize("num_scales", [1, 2, 12, 18])

@@ -16,6 +16,7 @@ Related samples would leak validation data, so they are in neither training nor 
 """
 
 import logging
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -122,6 +123,7 @@ def _list_parts(
     con: duckdb.DuckDBPyConnection, storage: Storage, split: Split, dataset: int
 ) -> Iterator[SplitPart]:
     """Yield the parts of the dataset with a number, each with the query for its samples."""
+    _check_layout(split)
     decisions = [_scan_by_origin(storage, record) for record in split.of_kind(Tables.DECISIONS)]
     duplicates = {
         record.table: _scan_by_origin(storage, record)
@@ -135,6 +137,7 @@ def _list_parts(
         if sha256_table is not None:
             [(media,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
             modality = find_modality(media)
+            scores = _scan_by_origin(storage, sha256_table)
             keys = f"""
                 {value_sql(split.by) if split.by else "NULL"} AS custom_key,
                 {modality.split_key_sql} AS default_key,
@@ -144,8 +147,7 @@ def _list_parts(
         for number, part in enumerate(samples.parts):
             tables = f"{scan_files(storage, [samples.path(number)])} AS s"
             if sha256_table is not None:
-                scores = scan_files(storage, [sha256_table.path(number)])
-                tables += f" LEFT JOIN {scores} USING (sample_id)"
+                tables += f" LEFT JOIN {scores[part.origin]} USING (sample_id)"
             rows = f"""(
                 SELECT sample_id, s."group" AS session, s.turn, {keys}
                 FROM {tables} WHERE s.error IS NULL
@@ -171,9 +173,27 @@ def _list_parts(
 
 
 def _scan_by_origin(storage: Storage, record: TableRecord) -> dict[str, str]:
-    """Map the origin of each part of a table to the SQL expression that reads it."""
-    parts = enumerate(record.parts)
-    return {part.origin: scan_files(storage, [record.path(number)]) for number, part in parts}
+    """Map the origin of each part of a table to the SQL expression that reads it.
+
+    Other origins have no rows. Another recipe may have added them to the source since.
+    """
+    no_rows = f"(FROM {scan_files(storage, [record.path(0)])} LIMIT 0)"
+    scans: dict[str, str] = defaultdict(lambda: no_rows)
+    for number, part in enumerate(record.parts):
+        scans[part.origin] = scan_files(storage, [record.path(number)])
+    return scans
+
+
+def _check_layout(split: Split) -> None:
+    """Raise ConfigError if a source has been divided into other parts since its later tables."""
+    origins = {part.origin for samples in split.of_kind(Tables.SAMPLES) for part in samples.parts}
+    for kind in (Tables.SCORES, Tables.DUPLICATES, Tables.DECISIONS):
+        for record in split.of_kind(kind):
+            if not origins.issuperset(part.origin for part in record.parts):
+                raise ConfigError(
+                    f"{record.table} is older than the compaction of its source: run "
+                    f"`nextscale curate` for the dataset {split.dataset}"
+                )
 
 
 def _find_hashes(split: Split, samples: TableRecord) -> TableRecord | None:

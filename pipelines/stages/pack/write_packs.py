@@ -13,7 +13,7 @@ import logging
 import time
 from collections import Counter
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import as_dict
@@ -39,9 +39,6 @@ from nextscale.pipelines.stages.pack.purge_packs import remove_outdated
 from nextscale.pipelines.stages.pack.spec import PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, codebook_of, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 

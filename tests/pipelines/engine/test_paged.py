@@ -5,9 +5,14 @@ import tracemalloc
 
 import pytest
 
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import DOCUMENTS, digest
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.pipelines.engine import paged
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.paged import PAGE_ITEMS, Paged
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import KeptInput
@@ -58,11 +63,22 @@ def test_long_tuples_of_a_users_operator_stay_tuples():
 
 def test_the_memory_for_one_part_does_not_grow_with_the_table():
     def allocated_bytes(num_parts):
-        paged = Paged(kept_input(num_parts))
+        pages = Paged(kept_input(num_parts))
         tracemalloc.start()
-        paged.load().part(700)
+        pages.load().part(700)
         _, peak_bytes = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         return peak_bytes
 
     assert allocated_bytes(10_000) < 1.2 * allocated_bytes(1000)
+
+
+def test_the_job_of_an_update_only_reads_the_pages_of_its_part(tmp_path, monkeypatch):
+    rows = kept_input(4 * PAGE_ITEMS)
+    phase = Phase("documents/a", "doc_id", DOCUMENTS, rows, len(rows.parts), (), Pool(), ())
+    old_parts = tuple(Part(f"{n}.pq", 1, origin=part.origin) for n, part in enumerate(rows.parts))
+    job = Job(Storage(str(tmp_path)), phase, TableRecord(phase.table, "", "", "doc_id", old_parts))
+    loaded = Paged(job).load()
+    monkeypatch.setattr(paged._Items, "__iter__", None)
+    assert (loaded.units(700), loaded.old_parts(700)) == (job.units(700), [700])
+    assert not loaded.is_remote

@@ -17,7 +17,7 @@ import ray
 import nextscale.pipelines
 from nextscale.infra import cluster
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.schema import ERROR_TYPE
+from nextscale.infra.schema import CORRECTED, ERROR_TYPE
 from nextscale.infra.tables.records import run_of
 from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.image.aesthetics import Aesthetics
@@ -141,6 +141,20 @@ def test_operators_after_a_custom_operator_stay_in_its_stage_and_order():
     stages = split_stages((Probe(), custom, Clarity(), Aesthetics()))
     assert (names(stages.before), stages.preprocessed, stages.after) == (["Probe"], (), ())
     assert stages.device == (custom, Clarity(), Aesthetics())
+
+
+def test_a_subclass_that_replaces_the_call_is_not_bypassed():
+    class Stricter(Aesthetics):
+        def __call__(self, batch):
+            return super().__call__(batch)
+
+    assert split_stages((Probe(), Stricter())).preprocessed == ()
+
+
+def test_optional_columns_reach_an_operator_on_the_device():
+    batch = pa.table({"error": pa.nulls(1, ERROR_TYPE), CORRECTED: ["A boat."], "other": [1]})
+    stages = split_stages((FunctionOperator("math:sin", {"a": "int8"}, reads=()),))
+    assert stages.preprocess(batch, []).column_names == ["error", CORRECTED]
 
 
 def test_only_the_resized_image_is_sent_to_the_model(photos):

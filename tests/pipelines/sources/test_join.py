@@ -14,6 +14,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine import dataflow
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources import index, join, joined_tables
 from nextscale.pipelines.sources.index import list_source
@@ -81,7 +82,7 @@ def test_a_folder_of_tables_is_joined_like_a_dictionary(put, workspace, monkeypa
 
     monkeypatch.setattr(join, "read_notes", count)
     monkeypatch.setattr(
-        joined_tables, "parallel_map", lambda work, tasks: [work(*task) for task in tasks]
+        dataflow, "parallel_map", lambda work, tasks: [work(*task) for task in tasks]
     )
     check_against_a_dictionary(put({}), workspace, monkeypatch)
     assert sorted(opened) == [f"{number}.parquet" for number in range(7)]

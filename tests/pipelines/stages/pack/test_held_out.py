@@ -5,6 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.stages.pack.held_out import HeldOutTable, load_split
 from tests.pipelines.projects import (
     COPY_RULE,
     command,
@@ -12,6 +15,7 @@ from tests.pipelines.projects import (
     exported_texts,
     save_image,
     save_recipe,
+    save_rows,
     select,
 )
 
@@ -46,3 +50,32 @@ def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
     command("pack", "mixture.yaml")
     held_out_sql = "FROM held_out JOIN samples USING (sample_id) WHERE role = 'validation'"
     assert select(f"SELECT caption {held_out_sql} AND mixture = 'm'") == validation
+
+
+def test_a_dataset_keeps_its_split_if_another_recipe_adds_to_its_source(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def curate(dataset, file):
+        """Add a file with 20 texts, and curate a dataset of all files."""
+        save_rows(f"texts/{file}.jsonl", [{"text": f"Text {n} of {file}."} for n in range(20)])
+        source = {"name": "s", "kind": "jsonl", "path": "texts", "part_files": 1}
+        recipe = {"media": "text", "dataset": dataset, "workspace": "w", "sources": [source]}
+        recipe |= {"scores": [{"name": "all", "operators": ["minhash"]}], "decide": {"rules": []}}
+        Path(f"{dataset}.yaml").write_text(json.dumps(recipe))
+        command("curate", f"{dataset}.yaml")
+
+    def held_out_ids():
+        table = HeldOutTable.from_splits("held_out/m", (load_split(storage, "a", 0.5),))
+        return storage.read_table(table.materialize(storage).path(0))["sample_id"].to_pylist()
+
+    storage = Storage("w")
+    monkeypatch.setattr("nextscale.pipelines.sources.index.MIN_PART_ROWS", 1)
+    curate("a", "first")
+    before = held_out_ids()
+    curate("b", "second")
+    assert held_out_ids() == before != []
+
+    command("workspace", "compact", "b.yaml")
+    command("curate", "b.yaml")
+    with pytest.raises(ConfigError, match="run `nextscale curate` for the dataset a"):
+        held_out_ids()

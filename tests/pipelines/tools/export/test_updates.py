@@ -7,6 +7,7 @@ import tarfile
 import time
 from pathlib import Path
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from PIL import Image
@@ -106,8 +107,8 @@ def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
     sample_id = id_of(recipe, "4.png")
     recipe = nextscale.load_recipe("d.yaml", {"hold_out": 0.1})
     # The patch holds out exactly this sample.
-    sql = f"SELECT '{sample_id}' AS sample_id, 'validation' AS role"
-    monkeypatch.setattr(held_out, "_select_roles", lambda con: con.sql(sql).to_arrow_table())
+    roles = pa.table({"part": [0], "sample_id": [sample_id], "role": ["validation"]})
+    monkeypatch.setattr(held_out, "choose_roles", lambda *_: roles)
 
     # Five of the six images remain for training, and only one of the two shards is rewritten.
     assert export_dataset(recipe, output=OUT).num_examples == 5

@@ -333,7 +333,7 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     monkeypatch.setattr(Storage, "read_table", read_table)
     assert main(["forget", "d.yaml", "--where", "table_row = 'c.jsonl#0'"]) == 0
 
-    # This keeps the data files among the paths, without indexes and current.* files.
+    # This keeps the data files among the paths, without indexes.
     def data(paths):
         data_paths = (
             p for p in paths if p.endswith((*PARQUET_SUFFIXES, ".tar")) and "/current." not in p
