@@ -92,7 +92,7 @@ def test_a_folder_of_tables_is_joined_like_a_dictionary(put, workspace, monkeypa
 def test_ray_data_gives_the_same_bytes(ray_session, tmp_path, monkeypatch):
     check_against_a_dictionary(str(tmp_path / "data"), tmp_path / "loop", monkeypatch)
     monkeypatch.setattr(joined_tables, "MAX_LOOP_BYTES", 0)
-    monkeypatch.delattr(joined_tables, "Loop")
+    monkeypatch.delattr(dataflow, "Loop")
     check_against_a_dictionary(str(tmp_path / "data"), tmp_path / "ray", monkeypatch)
     parts = [sorted((tmp_path / name).glob("samples/s/_parts/*.pq")) for name in ("loop", "ray")]
     assert len(parts[0]) == 3

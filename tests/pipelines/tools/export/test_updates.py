@@ -15,6 +15,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.stages.pack import held_out
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.export.export import export_dataset
@@ -107,7 +108,10 @@ def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
     sample_id = id_of(recipe, "4.png")
     recipe = nextscale.load_recipe("d.yaml", {"hold_out": 0.1})
     # The patch holds out exactly this sample.
-    roles = pa.table({"part": [0], "sample_id": [sample_id], "role": ["validation"]})
+    samples = load_record(recipe.storage, "samples/s")
+    ids = [recipe.storage.read_table(path)["sample_id"].to_pylist() for path in samples.paths()]
+    [part] = [number for number, some in enumerate(ids) if sample_id in some]
+    roles = pa.table({"part": [part], "sample_id": [sample_id], "role": ["validation"]})
     monkeypatch.setattr(held_out, "choose_roles", lambda *_: roles)
 
     # Five of the six images remain for training, and only one of the two shards is rewritten.
