@@ -16,10 +16,9 @@ Related samples would leak validation data, so they are in neither training nor 
 """
 
 import logging
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import duckdb
 import pyarrow as pa
@@ -123,21 +122,20 @@ def _list_parts(
     con: duckdb.DuckDBPyConnection, storage: Storage, split: Split, dataset: int
 ) -> Iterator[SplitPart]:
     """Yield the parts of the dataset with a number, each with the query for its samples."""
-    _check_layout(split)
-    decisions = [_scan_by_origin(storage, record) for record in split.of_kind(Tables.DECISIONS)]
-    duplicates = {
-        record.table: _scan_by_origin(storage, record)
-        for record in split.of_kind(Tables.DUPLICATES)
-    }
     for samples in split.of_kind(Tables.SAMPLES):
         if not samples.num_rows:
             continue
+        scan_parts = partial(_scan_parts, storage, samples, _is_aligned(split, samples))
+        decisions = list(map(scan_parts, split.of_kind(Tables.DECISIONS)))
+        duplicates = {
+            record.table: scan_parts(record) for record in split.of_kind(Tables.DUPLICATES)
+        }
         sha256_table = _find_hashes(split, samples)
         keys = "NULL AS custom_key, NULL AS default_key, NULL AS files, false AS has_key"
         if sha256_table is not None:
             [(media,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
             modality = find_modality(media)
-            scores = _scan_by_origin(storage, sha256_table)
+            scores = scan_parts(sha256_table)
             keys = f"""
                 {value_sql(split.by) if split.by else "NULL"} AS custom_key,
                 {modality.split_key_sql} AS default_key,
@@ -147,7 +145,7 @@ def _list_parts(
         for number, part in enumerate(samples.parts):
             tables = f"{scan_files(storage, [samples.path(number)])} AS s"
             if sha256_table is not None:
-                tables += f" LEFT JOIN {scores[part.origin]} USING (sample_id)"
+                tables += f" LEFT JOIN {scores[number]} USING (sample_id)"
             rows = f"""(
                 SELECT sample_id, s."group" AS session, s.turn, {keys}
                 FROM {tables} WHERE s.error IS NULL
@@ -155,12 +153,12 @@ def _list_parts(
             groups = []
             for index, (table, scans) in enumerate(duplicates.items()):
                 rows += f"""
-                    LEFT JOIN (FROM {scans[part.origin]} WHERE group_size > 1) AS d{index}
+                    LEFT JOIN (FROM {scans[number]} WHERE group_size > 1) AS d{index}
                     USING (sample_id)
                 """
                 groups.append(f'{literal(table)} || d{index}."group"')
             kept = [
-                f"sample_id IN (SELECT sample_id FROM {scans[part.origin]} WHERE status = 'kept')"
+                f"sample_id IN (SELECT sample_id FROM {scans[number]} WHERE status = 'kept')"
                 for scans in decisions
             ]
             query = f"""
@@ -172,28 +170,44 @@ def _list_parts(
             yield SplitPart(part.origin, part.num_rows, query)
 
 
-def _scan_by_origin(storage: Storage, record: TableRecord) -> dict[str, str]:
-    """Map the origin of each part of a table to the SQL expression that reads it.
+def _parts_from(samples: TableRecord, record: TableRecord) -> list[int]:
+    """Return the numbers of a later table's parts that come from one source's samples."""
+    prefix = f"{parse_table(samples.table).name}/"
+    return [number for number, part in enumerate(record.parts) if part.origin.startswith(prefix)]
 
-    Other origins have no rows. Another recipe may have added them to the source since.
+
+def _is_aligned(split: Split, samples: TableRecord) -> bool:
+    """Return whether the decisions have the parts of a source, except for rows at its end.
+
+    Another recipe may have extended or compacted the source since.
     """
+    sizes = [part.num_rows for part in samples.parts]
+    for record in split.of_kind(Tables.DECISIONS):
+        decided = [record.parts[number].num_rows for number in _parts_from(samples, record)]
+        count = len(decided)
+        if count and (
+            count > len(sizes)
+            or decided[:-1] != sizes[: count - 1]
+            or decided[-1] > sizes[count - 1]
+        ):
+            return False
+    return True
+
+
+def _scan_parts(
+    storage: Storage, samples: TableRecord, is_aligned: bool, record: TableRecord
+) -> list[str]:
+    """Return for each part of ``samples`` an SQL expression that has its rows of a later table.
+
+    Parts are matched by position, because a table that a compaction does not change keeps its old
+    origins. If they are not aligned, each part has to search all of the source's rows.
+    """
+    paths = [record.path(number) for number in _parts_from(samples, record)]
+    if paths and not is_aligned:
+        return [scan_files(storage, paths)] * len(samples.parts)
     no_rows = f"(FROM {scan_files(storage, [record.path(0)])} LIMIT 0)"
-    scans: dict[str, str] = defaultdict(lambda: no_rows)
-    for number, part in enumerate(record.parts):
-        scans[part.origin] = scan_files(storage, [record.path(number)])
-    return scans
-
-
-def _check_layout(split: Split) -> None:
-    """Raise ConfigError if a source has been divided into other parts since its later tables."""
-    origins = {part.origin for samples in split.of_kind(Tables.SAMPLES) for part in samples.parts}
-    for kind in (Tables.SCORES, Tables.DUPLICATES, Tables.DECISIONS):
-        for record in split.of_kind(kind):
-            if not origins.issuperset(part.origin for part in record.parts):
-                raise ConfigError(
-                    f"{record.table} is older than the compaction of its source: run "
-                    f"`nextscale curate` for the dataset {split.dataset}"
-                )
+    scans = [scan_files(storage, [path]) for path in paths]
+    return scans + [no_rows] * (len(samples.parts) - len(scans))
 
 
 def _find_hashes(split: Split, samples: TableRecord) -> TableRecord | None:

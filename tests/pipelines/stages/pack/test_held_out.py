@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.stages.pack.held_out import HeldOutTable, load_split
 from tests.pipelines.projects import (
@@ -75,7 +74,11 @@ def test_a_dataset_keeps_its_split_if_another_recipe_adds_to_its_source(tmp_path
     curate("b", "second")
     assert held_out_ids() == before != []
 
-    command("workspace", "compact", "b.yaml")
-    command("curate", "b.yaml")
-    with pytest.raises(ConfigError, match="run `nextscale curate` for the dataset a"):
-        held_out_ids()
+    # The first compaction merges two parts, and the second only renames the result.
+    for _ in range(2):
+        recipe = json.loads(Path("b.yaml").read_text())
+        del recipe["sources"][0]["part_files"]
+        Path("c.yaml").write_text(json.dumps(recipe))
+        command("workspace", "compact", "c.yaml")
+        assert held_out_ids() == before
+        command("curate", "c.yaml", "hold_out=0.5", "tokenize={}")
