@@ -207,6 +207,9 @@ class Content(NamedTuple):
     end_s: float | None = None  # None means the end of the video.
 
 
+PATH_HASH_PREFIX = "path-"
+"""Marks the hash of a path or URL, which a sample has in place of that of its unread content."""
+
 CONTENT_HASHES = column(
     "content_hashes",
     pa.list_(

@@ -17,7 +17,7 @@ import json
 import posixpath
 from typing import Any
 
-from nextscale.infra.schema import digest, hash_file, sample_id
+from nextscale.infra.schema import PATH_HASH_PREFIX, digest, hash_file, sample_id
 from nextscale.pipelines.sources.source import Row, Source, failure
 
 HASH_KEY_CHARS = 32
@@ -69,7 +69,7 @@ def identify_by_content(source: Source, row: Row, content: bytes | str) -> None:
         set_key(row, key)
     elif not row.get("content_hash"):
         # A takedown must recognise the path or URL even if it reappears under another key.
-        row["content_hash"] = digest(source.name, key)
+        row["content_hash"] = PATH_HASH_PREFIX + digest(source.name, key)
 
 
 def identify_by_column(source: Source, row: Row) -> None:

@@ -317,3 +317,18 @@ WRONG_TEXTS = {
 def test_a_text_only_stays_next_to_its_own_image(name, tmp_path):
     """`replay` compares the workspace with a reference model, and raises on a difference."""
     replay(WRONG_TEXTS[name], tmp_path)
+
+
+@pytest.mark.integration
+def test_a_takedown_warns_if_it_only_knows_the_path_of_a_sample(tmp_path):
+    """With a `key_column`, the hash of the path once counted as known content."""
+    operations = [
+        ("add_file", "file-1", 3),
+        ("add_file", "file-2", 1),
+        ("add_row", "file-2", 1, {"content": 2}),
+        ("toggle_in_subset", "row-001"),
+        ("change_setting", "has_subset", True),
+        ("mix",),
+        ("forget_left_out",),
+    ]
+    replay(History("image_paths_keys", operations), tmp_path)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CONTENT_HASHES, Content
+from nextscale.infra.schema import CONTENT_HASHES, PATH_HASH_PREFIX, Content
 from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.tools.workspace.forget.stored import Stored
@@ -35,6 +35,11 @@ class Holding(NamedTuple):
     is_whole: bool  # Whether the content is the whole sample, and not one of its files.
     is_current: bool
     is_read: bool  # Whether the hash was computed when the sample was read, and not before.
+
+    @property
+    def is_path(self) -> bool:
+        """Whether the hash only stands for a path or URL, and therefore finds no copies."""
+        return self.content.content_hash.startswith(PATH_HASH_PREFIX)
 
 
 def find_contents(stored: Stored, ids: Iterable[str]) -> dict[str, list[Holding]]:

@@ -272,7 +272,8 @@ def _print_plan(storage: Storage, removal: Removal, places: Places, exports: lis
     if removal.unread:
         print(
             f"warning: no run has read {_shorten(removal.unread)}, so their copies are not "
-            "recognised. To find these too, run `nextscale curate` before `forget`"
+            "recognised. To find these too, run `nextscale curate` before `forget`, with a recipe "
+            "whose subset includes the samples"
         )
     if removal.untested:
         print(f"warning: {_describe_untested(removal)}")

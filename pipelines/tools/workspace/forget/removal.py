@@ -150,7 +150,7 @@ def select_samples(
             for sample_holdings in find_contents(stored, near_duplicates).values():
                 holdings += present_contents(sample_holdings)
             reach = _follow_contents(stored, chosen, replaced, holdings, with_shared_files=True)
-        unread = chosen - {holding.sample_id for holding in holdings}
+        unread = chosen - {holding.sample_id for holding in holdings if not holding.is_path}
         related = (near_duplicates | reach.related) - reach.blocked - replaced
 
         samples = reach.blocked | reach.cleared
