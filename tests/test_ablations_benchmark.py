@@ -1,5 +1,6 @@
 """The ablations measure what they claim, and their experiments match the present product."""
 
+import random
 from pathlib import Path
 
 import numpy as np
@@ -7,10 +8,11 @@ import pytest
 import torch
 from scipy.linalg import sqrtm
 
-from benchmarks.ablations import fashion, sources
+from benchmarks.ablations import fashion
 from benchmarks.ablations.__main__ import EXPERIMENTS
 from benchmarks.ablations.pixel_codes import PixelCodes, write_calibration
 from nextscale.examples.demo import shapes
+from nextscale.infra.image.pixels import resize_crop
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.compare.variants import load_experiment
 from nextscale.tokenize_offline import codes
@@ -30,8 +32,10 @@ def test_the_frechet_distance_equals_its_definition():
 
 
 def test_the_pixel_codes_keep_what_the_judge_asks_for(tmp_path):
-    examples = sources.shape_examples()
-    images, captions = zip(*(next(examples) for _ in range(120)), strict=True)
+    rng = random.Random(0)
+    scenes = [rng.choice(shapes.SCENES) for _ in range(120)]
+    images = [resize_crop(shapes.draw(scene, rng), 64, 64)[0] for scene in scenes]
+    captions = [scene.caption for scene in scenes]
     write_calibration(tmp_path / "calibration", images[:100])
     network = PixelCodes(str(tmp_path / "calibration")).load(torch.device("cpu"))
 
@@ -45,8 +49,7 @@ def test_the_pixel_codes_keep_what_the_judge_asks_for(tmp_path):
 def test_each_arm_changes_a_setting(name, monkeypatch):
     # The identity is read from a calibration, which only the benchmark writes.
     monkeypatch.setattr(PixelCodes, "identity", "calibration")
-    experiment, variants = load_experiment(Path(fashion.__file__).with_name(f"{name}.yaml"), ())
-    assert experiment.seeds == 5
+    _, variants = load_experiment(Path(fashion.__file__).with_name(f"{name}.yaml"), ())
     # An arm would silently equal the baseline if a default were changed to the arm's value.
     baseline, *others = (variant.recipe for variant in variants)
     assert baseline not in others

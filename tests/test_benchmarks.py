@@ -50,10 +50,10 @@ class Case(NamedTuple):
 
 CASES = {
     "ablations": Case(
-        "ablations latent tokens=1800 seeds=2 'variants={baseline: {}, other: {train.seed: 9}}'"
+        "ablations self_correction tokens=1800 seeds=2"
         " 'changes={hold_out: 0.1, train.warmup_steps: 0, evaluate.num_images: 10}'"
-        " --data <fashion_mnist> --shapes 30",
-        r"\| latent \| baseline \| # ± # \| # ± # \|(?s:.*)The figure is",
+        " --data <fashion_mnist>",
+        r"\| self_correction \| baseline \| # ± # \| # ± # \|(?s:.*)The figure is",
     ),
     "aesthetics": Case(
         "aesthetics <checkouts>",

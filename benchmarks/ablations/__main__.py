@@ -1,6 +1,6 @@
-"""Do self-correction, scale reweighting and topic resampling help a small model?
+"""Do self-correction and topic resampling help a small model?
 
-    python -m benchmarks.ablations [EXPERIMENT ...] [key=value ...] [--data FOLDER] [--shapes 6500]
+    python -m benchmarks.ablations [EXPERIMENT ...] [key=value ...] [--data FOLDER]
 
 Each experiment is a YAML file of `nextscale compare` in this folder. All results are stored in
 workspace/ablations, so the same command resumes. Delete that folder after changing the images, the
@@ -9,24 +9,23 @@ FOLDER. ``key=value`` changes all experiments.
 
 The plan:
 
-- Each arm has five seeds, and reads no image twice. Samples use the default guidance.
+- No model reads an image twice. Samples use the default guidance.
 - The primary measure is the fraction of samples that show their prompt. The others are distances to
   real images: `frechet` in the judge's features, and the product's `mmd`. The held-out loss is not
-  a measure, because it prefers the noise and the weights with which it is computed.
-- A default changes if the primary measure is better for both garments and shapes, no distance is
-  worse, and the samples look no worse.
+  a measure, because it prefers the noise with which it is computed.
+- A method helps if the 95% interval of its gain in the primary measure is above 0, and harms if it
+  is below 0. The number of seeds is fixed, and the distances decide nothing.
 """
 
 import argparse
 import sys
-from functools import partial
 from pathlib import Path
 
 import nextscale
 from benchmarks.ablations import fashion, report, sources
 from nextscale.pipelines.tools.commands.cli import show_messages
 
-EXPERIMENTS = ("latent", "shapes", "resampling", "accumulated", "residual")
+EXPERIMENTS = ("self_correction", "resampling")
 FIGURE = fashion.FOLDER / "ablations.png"
 
 
@@ -36,15 +35,13 @@ def main() -> None:
     )
     parser.add_argument("arguments", nargs="*", metavar="EXPERIMENT or key=value")
     parser.add_argument("--data", type=Path, default=fashion.FILES)
-    parser.add_argument("--shapes", type=int, default=sources.NUM_SHAPES)
     options = parser.parse_args()
     overrides = [argument for argument in options.arguments if "=" in argument]
     names = [argument for argument in options.arguments if "=" not in argument]
     for name in set(names).difference(EXPERIMENTS):
         sys.exit(f"unknown experiment `{name}`: choose from {', '.join(EXPERIMENTS)}")
 
-    sources.write_source("garments", partial(sources.garment_examples, options.data))
-    sources.write_source("shapes", partial(sources.shape_examples, options.shapes))
+    sources.write_garments(options.data)
     fashion.write_judge(options.data)
 
     experiments = {}

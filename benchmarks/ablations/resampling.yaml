@@ -10,7 +10,7 @@ changes:
         OR right(key, 2) = '00'
 variants:
   baseline: {}
-  resampled: {decide.balance: {by: caption, cap: 1200}}
+  resampled: {decide.balance: {by: caption}}     # This is the default method.
 tokens: 200_000
 seeds: 5
 measure: right_rare_class

@@ -13,6 +13,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
+from statistics import fmean
 from typing import NamedTuple
 
 import duckdb
@@ -23,15 +24,23 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
 from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 
+# These constants define `cap_for_skew`.
+_TOLERANCE = 1.15  # Topics of nearly equal size all stay complete.
+_MIN_KEPT = 0.25  # A source with one subject has too few other rows to be worth a lower cap.
+# A smaller topic may consist of a classifier's mistakes, so it has a lower weight.
+_MIN_TOPIC_ROWS = 10
+_MIN_TOPIC_FRACTION = 0.001
+
 
 @dataclass(frozen=True, kw_only=True)
 class Balance:
     """How often topics occur among the kept rows. Rows without a topic are not balanced.
 
-    There are three methods. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order.
-    ``share`` keeps a fraction of all rows, by removing rows from the largest topics. ``target``
-    sets the distribution, and the result is as large as ``max_repeats`` allows. Rows are selected
-    by a hash of the seed and their id. Raises ConfigError for invalid values.
+    By default, all topics get a cap that follows their skew (see `cap_for_skew`). Three methods
+    replace it. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order. ``share``
+    keeps a fraction of all rows, by removing rows from the largest topics. ``target`` sets the
+    distribution, and the result is as large as ``max_repeats`` allows. Rows are selected by a hash
+    of the seed and their id. Raises ConfigError for invalid values.
     """
 
     by: str = "topic"  # SQL expression that gives a row's topic, as text.
@@ -119,6 +128,9 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
         return _exact_quotas(divide(num_kept, counts), counts)
     if balance.target:
         return _exact_quotas(target_repeats(balance, counts), counts)
+    if not (balance.keep_rates or balance.temperature or balance.cap):
+        cap = cap_for_skew(counts.values())
+        return {topic: Quota(repeats=0, rate=1.0, num_more=cap) for topic in counts}
 
     # Otherwise, each row is kept once with its topic's rate as the probability, up to the cap.
     rates = {topic: balance.keep_rates.get(topic, 1.0) for topic in counts}
@@ -137,6 +149,28 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
     return {
         topic: Quota(repeats=0, rate=rate, num_more=balance.cap) for topic, rate in rates.items()
     }
+
+
+def cap_for_skew(counts: Collection[int]) -> int:
+    """Return the default limit for the rows of a topic, given the row counts of all topics.
+
+    The cap is a little above the typical size of the topics other than the largest. It therefore
+    removes almost nothing from even topics, and more as they become less even. It leaves at least
+    a quarter of all rows. The paper (5.2) does not state its method.
+    """
+    total = sum(counts)
+    others = sorted(counts)[:-1]
+    if not others:
+        return total
+
+    # Unlike the mean size, the mean of the square roots stays low if several topics are large.
+    full_weight = max(_MIN_TOPIC_ROWS, _MIN_TOPIC_FRACTION * total)
+    weights = [min(count, full_weight) for count in others]
+    typical_size = fmean(map(math.sqrt, others), weights) ** 2
+
+    by_number = {str(number): count for number, count in enumerate(counts)}
+    lowest_cap = max(divide(math.ceil(_MIN_KEPT * total), by_number).values())
+    return max(round(_TOLERANCE * typical_size), lowest_cap)
 
 
 def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[str, Quota]:

@@ -111,7 +111,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     lines = [f"no sample of {dataset} was kept" if is_empty else f"{dataset}: {summary}"]
     footage = sum_footage(recipe, subset)
     reasons = _footage_lines(footage, subset) if footage else _rule_lines(recipe, steps)
-    lines[0] = "\n  ".join([lines[0], *reasons])
+    lines[0] = "\n  ".join([lines[0], *reasons, *_balance_lines(recipe, subset)])
     lines += _not_packed_lines(recipe, steps)
     lines += _answer_lines(recipe, steps, subset)
     if "page_images" in recipe.media_columns:
@@ -209,6 +209,33 @@ def _rule_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
         rule = rules[loss.reason]
         changes = [] if "checks" in rule.expression else _looser_limits(rule)
         yield f"{line}. To keep more, {', or '.join(changes)}" if changes else line
+        if rule.name == USELESS_CAPTION_RULE and "caption_similarity" in rule.expression:
+            yield _OTHER_LANGUAGES
+
+
+def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
+    """Yield what resampling has dropped, and the share of the largest topic before and after."""
+    if recipe.decide.balance is None:
+        return
+    decisions = load_existing(subset.storage, Tables.DECISIONS.of(recipe.dataset))
+    with databases.borrow(subset.storage) as con:
+        [(num_passed, num_dropped, topic, share, new_topic, new_share)] = con.execute(
+            "SELECT sum(passed), sum(dropped), first(topic ORDER BY passed DESC, topic), "
+            "  max(passed) / sum(passed), first(topic ORDER BY uses DESC, passed DESC, topic), "
+            "  max(uses) / nullif(sum(uses), 0) "
+            "FROM ("
+            "  SELECT topic, count(*) AS passed, count_if(repeats = 0) AS dropped, "
+            f"    sum(repeats) AS uses FROM {scan(subset.storage, decisions)} "
+            "  WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:')) "
+            "  GROUP BY topic"
+            ")"
+        ).fetchall()
+    if new_share is not None:
+        yield (
+            f"resampling drops {num_dropped / num_passed:.1%} of the samples that pass the rules. "
+            f"The largest topic has {share:.1%} before ({topic}), and {new_share:.1%} after "
+            f"({new_topic}){_estimated(subset)}"
+        )
 
 
 def _looser_limits(rule: Rule) -> list[str]:

@@ -66,7 +66,7 @@ decide:
       keep: >-
         caption IS NULL OR length(caption) < 20 OR caption_generality > 0.72
         OR caption_similarity > $caption_threshold
-  # balance: {cap: 10000}          # Keeps at most this many images per topic.
+  # balance: {}                    # Caps the large topics, by as much as the source is skewed.
 
 captions:
   operator:

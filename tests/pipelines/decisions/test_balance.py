@@ -15,6 +15,7 @@ from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.balance import (
     Balance,
     absent_topics,
+    cap_for_skew,
     check_topics,
     divide,
     prepare_quota,
@@ -22,6 +23,10 @@ from nextscale.pipelines.decisions.balance import (
     repeats_sql,
     target_repeats,
 )
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.summary.rejections import loss_lines
+from tests.pipelines.small_tables import make_recipe, png, write_table
+from tests.scenes import query
 
 TOPICS = ("human", "landscape", "food", "o'hare")
 
@@ -193,3 +198,45 @@ def test_a_total_is_divided_evenly_among_the_topics_that_have_enough_rows():
     # Topic c has only 2 rows, so the other three share the remaining 53.
     assert divide(55, counts) == {"c": 2, "d": 17, "a": 18, "a.b": 18}
     assert all(sum(divide(total, counts).values()) == total for total in range(233))
+
+
+@pytest.mark.parametrize("scale", [1, 1000, 10_000_000])
+@pytest.mark.parametrize(
+    "others",
+    [(10, 10, 10, 10), (20, 10, 10), (20, 10, 5, 3, 2), (10, 8, 6, 5, 4, 3, 2, 1, 1), (2,) * 20],
+)
+def test_by_default_a_topic_with_60_percent_gets_at_most_30(others, scale) -> None:
+    counts = [scale * count for count in (60, *others)]
+    cap = cap_for_skew(counts)
+    assert cap / sum(min(count, cap) for count in counts) <= 0.3
+    assert cap >= sorted(counts)[(len(counts) - 1) // 2]  # The smaller half of the topics stays.
+
+
+@pytest.mark.parametrize(
+    ("counts", "min_kept"),
+    [
+        ([], 1),
+        ([7], 1),
+        ([1000, 1050, 950, 1020, 900], 1),
+        ([20] * 6 + [1] * 5, 1),  # A classifier has made five mistakes.
+        ([10**6] * 5 + [20] * 12, 1),
+        ([990] + [1] * 10, 0.25),  # This source has one subject.
+    ],
+)
+def test_by_default_even_topics_stay_and_a_quarter_always_does(counts, min_kept) -> None:
+    cap = cap_for_skew(counts)
+    assert sum(min(count, cap) for count in counts) >= min_kept * sum(counts)
+
+
+def test_the_summary_states_the_largest_share_before_and_after(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data").mkdir()
+    topics = ["cat"] * 30 + ["dog", "bus", "sea", "pie"] * 5
+    rows = [{"image": png(n), "caption": "A pattern.", "t": t} for n, t in enumerate(topics)]
+    write_table("a.parquet", rows)
+    recipe = make_recipe("image", {"kind": "parquet"}, decide={"balance": {"by": "metadata->>'t'"}})
+    curate(recipe)
+    kept = query(recipe, "SELECT metadata->>'t' FROM results WHERE status = 'kept'")
+    assert Counter(topic for (topic,) in kept) == Counter(topics) - Counter(cat=24)
+    line = "drops 48.0% of the samples that pass the rules. The largest topic has 60.0% before "
+    assert f"{line}(cat), and 23.1% after (cat)" in loss_lines(recipe)[0]
