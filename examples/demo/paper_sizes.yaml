@@ -25,10 +25,11 @@ conversations: &pages
   hold_out_by: metadata->>'original'
   tokenize.operator: *level
 web_documents: *pages
-texts: &texts
+texts:
+  sources: [{name: texts, kind: jsonl, path: workspace/texts}]       # without MegaMath
   hold_out: 0.02
   tokenize.operator.vocabulary: *language_model
-chats: *texts
+chats: {hold_out: 0.02, tokenize.operator.vocabulary: *language_model}
 clips:
   hold_out: 0.15
   transitions.operator: {engine: transformers, model: HuggingFaceTB/SmolVLM-256M-Instruct, max_tokens: 32}

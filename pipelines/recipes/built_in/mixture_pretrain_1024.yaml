@@ -5,11 +5,11 @@
 # The number of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in
 # the paper's totals.
 #
-#   text           47M x    470 =     22.1G  12.45%
-#   t2i            10M x  9,726 =     97.3G  54.82%  (100 of the caption + 9,625 codes + 1)
-#   edit            2M x 19,313 =     38.6G  21.77%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
-#   interleaved   0.5M x 38,904 =     19.5G  10.96%  (4 frames of 100 + 9,625 + 1)
-#   together                         177.4G          (the paper says 0.2T)
+#   text           47M x    470 =     22.1G  12.80%
+#   t2i            10M x  9,726 =     97.3G  56.36%  (100 of the caption + 9,625 codes + 1)
+#   edit            2M x 19,313 =     38.6G  22.39%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
+#   interleaved   0.5M x 29,178 =     14.6G   8.45%  (3 frames of 100 + 9,625 + 1)
+#   together                         172.6G          (the paper says 0.2T)
 #
 # The paper does not state how its edits are divided: a fifth of their tokens are subjects here.
 # It does not state its thresholds either: choose them with `nextscale report photos`.
@@ -20,13 +20,13 @@ workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See train_tokenizer_full.
 
 components:
-  - {name: text, recipe: texts.yaml, share: 0.1245}
-  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.5482, where: aesthetic > 5.0}
-  - {name: edit, recipe: edits.yaml, level: 1024, share: 0.1742}
-  - {name: edit-subjects, recipe: subjects.yaml, level: 1024, share: 0.0435}
-  - {name: interleaved-clips, recipe: clips.yaml, level: 1024, share: 0.1096}
+  - {name: text, recipe: texts.yaml, share: 0.1280}
+  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.5636, where: aesthetic > 5.0}
+  - {name: edit, recipe: edits.yaml, level: 1024, share: 0.1791}
+  - {name: edit-subjects, recipe: subjects.yaml, level: 1024, share: 0.0448}
+  - {name: interleaved-clips, recipe: clips.yaml, level: 1024, share: 0.0845}
 
-num_tokens: 177_400_000_000    # Takes a random subset of the selected documents.
+num_tokens: 172_600_000_000    # Takes a random subset of the selected documents.
 packing:
   tokens_per_pack: 32768       # An edit with two input images fits. Below 7B, use 40960.
 cost_model: qwen2.5-7b

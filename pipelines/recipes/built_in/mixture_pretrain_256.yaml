@@ -12,7 +12,7 @@
 #   together                       3,193.7G          (the paper says 3.4T)
 #
 # A tenth of the photographs are captioning documents (6.7), here and in all later stages. Clips are
-# 8M of the interleaved documents (5.4). The fraction of conversations is our choice.
+# 5.3M of the interleaved documents (5.4). The fraction of conversations is our choice.
 
 kind: mixture
 name: pretrain-256
@@ -24,8 +24,8 @@ components:
   - {name: t2i, recipe: photos.yaml, level: 256, share: 0.5690}
   - {name: i2t, recipe: understanding.yaml, level: 256, share: 0.1409}
   - {name: i2t-conversations, recipe: conversations.yaml, level: 256, share: 0.0157}
-  - {name: interleaved-clips, recipe: clips.yaml, level: 256, share: 0.0096}
-  - {name: interleaved-pages, recipe: web_documents.yaml, level: 256, share: 0.1673}
+  - {name: interleaved-clips, recipe: clips.yaml, level: 256, share: 0.0064}
+  - {name: interleaved-pages, recipe: web_documents.yaml, level: 256, share: 0.1705}
 
 # Later stages use these datasets. The files of their held-out samples are excluded here, too.
 later_recipes: [edits.yaml, subjects.yaml]

@@ -5,15 +5,20 @@ media: text
 dataset: texts
 workspace: workspace/nextflow
 
-sources:                       # The paper uses Nemotron-CC HQ, and MegaMath as a second source.
-  - {name: texts, kind: jsonl, path: workspace/texts}     # Parquet also works.
+sources:
+  - {name: texts, kind: jsonl, path: workspace/texts}     # The paper uses Nemotron-CC HQ.
+  - name: megamath             # LLM360/MegaMath. Its folder for code only lists where files are.
+    kind: parquet
+    path: workspace/MegaMath
+    exclude: [megamath-code]
 
 duplicates: {near_text: {threshold: 0.8}}                 # Finds similar and identical texts.
 
 decide:
   rules:                       # The limits are from Gopher (arXiv 2112.11446).
-    - {name: words, keep: "num_words BETWEEN 50 AND 100000"}
-    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
+    - {name: words, keep: "num_words BETWEEN 50 AND 100000 OR source = 'megamath'"}
+    - name: repetition         # MegaMath is already filtered, and formulas repeat their symbols.
+      keep: repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2 OR source = 'megamath'
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001

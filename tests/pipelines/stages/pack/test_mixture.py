@@ -340,7 +340,7 @@ def test_the_recipes_have_the_shares_of_table_2(stage):
         "t2i": 100 + mean_codes + 1,
         "i2t": mean_codes + 2 + 100,
         "edit": mean_codes + 2 + 60 + mean_codes + 1,
-        "interleaved": 4 * (100 + mean_codes + 1),
+        "interleaved": (3 if level == 1024 else 4) * (100 + mean_codes + 1),
     }
     tokens = {
         name: number * length
