@@ -39,6 +39,10 @@ TRANSITIONS = "\ntransitions:"
 JUDGE = "use: judge"  # A starter with this operator can use a server too.
 # The score group and the rule against unsafe images, which are comments in the starters.
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
+NO_SAFETY = (
+    "no rule rejects unsafe (NSFW) images. To add it, uncomment the score group `safety` and the "
+    "rule `unsafe`"
+)
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
 USELESS_FRACTION = 0.3  # A model rewrites about this fraction of a crawl's captions.
@@ -157,9 +161,11 @@ def create_recipe(
     if needs_downloads:
         section = "downloads: {}                      # Downloads the images from their URLs."
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
-    if needs_downloads or modality.is_crawled:
+    if needs_downloads or modality.is_crawled or options.is_crawl:
         text, note = enable_safety(text, is_offline=offline)
         notes.append(note)
+    elif SAFETY.search(text):
+        notes.append(NO_SAFETY)
     text = _add_source_settings(text, layout)
 
     output.parent.mkdir(parents=True, exist_ok=True)
@@ -482,10 +488,7 @@ def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
             return text, (
                 f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
             )
-    return text, (
-        "warning: no rule rejects unsafe (NSFW) images. To add it, uncomment the score group "
-        f"`safety` and the rule `unsafe`. They are off because: {problem}"
-    )
+    return text, (f"warning: {NO_SAFETY}. They are off because: {problem}")
 
 
 def _has_urls(source: Source) -> bool:

@@ -70,7 +70,8 @@ def test_init_adds_the_rule_for_urls_and_pages(media, name, has_rule, monkeypatc
     assert ("unsafe" in [rule.name for rule in recipe.decide.rules]) == has_rule
     # The model is pinned to its revision, for which the fake hub returns 40 times "a".
     assert (f"{MODEL}@{'a' * 40}" in path.read_text()) == has_rule
-    assert any("unsafe" in note for note in notes) == has_rule
+    [note] = [note for note in notes if "unsafe" in note]
+    assert (note == init.NO_SAFETY) != has_rule
 
 
 def test_init_warns_if_the_model_is_not_available(monkeypatch):
@@ -106,3 +107,12 @@ def test_the_rule_rejects_what_the_classifier_finds(media, photos, curate_here):
     # The first sample contains the cat and is rejected. The second has only the cup.
     sql = "SELECT 'unsafe' IN failed_rules, nsfw > 0.5 FROM results ORDER BY table_row, key"
     assert nextscale.connect(recipe).sql(sql).fetchall() == [(True, True), (False, False)]
+
+
+def test_init_adds_the_rule_for_the_files_of_img2dataset(photos, monkeypatch):
+    monkeypatch.setattr(init, "check", lambda *args, **options: None)
+    Path("files").mkdir()
+    Path("files/0.jpg").write_bytes((photos / "rocket.jpg").read_bytes())
+    Path("files/0.json").write_text('{"status": "success", "original_width": 640}')
+    path, _ = init.create_recipe("images", "files", captions=False)
+    assert "unsafe" in [rule.name for rule in nextscale.load_recipe(path).decide.rules]
