@@ -15,7 +15,7 @@ from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
-from nextscale.operators.models.ocr import load_ocr, ocr_identity
+from nextscale.operators.models.ocr import detect_lines, load_ocr, ocr_identity
 
 # All lengths are in pixels of the resized image. They were chosen on some of the photographs in
 # benchmarks/starter_labels.csv.
@@ -33,6 +33,9 @@ _NEAR_SIDE = 48  # Maximum distance from the left or the right.
 _MIN_BOX_SCORE = 0.4  # PaddleOCR's default of 0.5 misses small or translucent signatures.
 _MIN_LINE_WIDTH = 96  # Padding short words to PaddleOCR's 320 pixels triples their time.
 _MIN_LETTERS = 3
+# The recogniser returns no letters for Cyrillic or Arabic, but invents some for a texture. A box
+# without letters and with this aspect ratio is therefore taken for a word in another script.
+_MIN_UNREAD_ASPECT = 3.5
 _SURE_SCORE = 0.95  # After a signature with this confidence, no further lines are read.
 
 # The search for regions with text was tuned on the split `tune` of benchmarks/quality/images.csv,
@@ -55,10 +58,11 @@ class Line(NamedTuple):
     """A horizontal line of text near the top or the bottom of an image."""
 
     text: str
-    score: float  # OCR confidence, from 0 to 1.
+    score: float  # The confidence of the recogniser, or of the detector if `is_unread`, 0 to 1.
     is_at_top: bool
     to_edge: int  # Distance to the top or the bottom, in pixels.
     to_side: int  # Distance to the nearer of the left and right sides, in pixels.
+    is_unread: bool = False  # Whether the text is in a script that the recogniser does not know.
 
     @property
     def is_signature(self) -> bool:
@@ -71,7 +75,7 @@ class Line(NamedTuple):
             is_in_place = is_near_edge or is_near_side
 
         is_word = sum(character.isalpha() for character in self.text) >= _MIN_LETTERS
-        return (is_in_place and is_word) or bool(_CREDIT.search(self.text))
+        return (is_in_place and (is_word or self.is_unread)) or bool(_CREDIT.search(self.text))
 
 
 @dataclass(frozen=True)
@@ -80,7 +84,8 @@ class Signature:
 
     OCR reads only a strip at the top and one at the bottom, and only regions in them that resemble
     text. A horizontal line counts if it is in a corner, is at the bottom edge, or contains a string
-    such as "©", "www" or a year. Horizontal signs at the very edge count too.
+    such as "©", "www" or a year. Horizontal signs at the very edge count too. Lines in other
+    scripts, such as Cyrillic, count by their place, and ``signature_text`` then has no letters.
     Logos without text, vertical text and text in the middle are missed, but `overlays` finds some.
 
     Raises ConfigError (from ``identity``) if the extra `ocr` is not installed.
@@ -91,7 +96,7 @@ class Signature:
         column("signature", pa.float32(), "0..1", "confidence of text that was added at an edge"),
         column("signature_text", pa.string(), "", "text of the signature; null if there is none"),
     )
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
     is_detector: ClassVar[bool] = True
 
     @property
@@ -122,7 +127,7 @@ def read_edges(rgb: Pixels) -> Iterator[Line]:
     strips = _join_strips(rgb)
     ocr = load_ocr(0.0, _MIN_BOX_SCORE, _MIN_LINE_WIDTH)
     height, width = strips.shape[:2]
-    for box in _detect_boxes(ocr, strips):
+    for box, box_score in _detect_boxes(ocr, strips):
         left, top = box.min(axis=0).astype(int)
         right, bottom = box.max(axis=0).astype(int)
         dx, dy = box[1] - box[0]
@@ -137,11 +142,15 @@ def read_edges(rgb: Pixels) -> Iterator[Line]:
         is_at_top = (top + bottom) / 2 < _PADDING + _TOP_ROWS
         to_edge = (top if is_at_top else height - bottom) - _PADDING
         to_side = min(left, width - right) - _PADDING
-        yield Line(result.txts[0], float(result.scores[0]), is_at_top, to_edge, to_side)
+        text = result.txts[0]
+        is_long = right - left >= _MIN_UNREAD_ASPECT * (bottom - top)
+        is_unread = bool(is_long) and not any(map(str.isalnum, text))
+        score = box_score if is_unread else float(result.scores[0])
+        yield Line(text, score, is_at_top, to_edge, to_side, is_unread)
 
 
-def _detect_boxes(ocr: Any, strips: Pixels) -> Iterator[NDArray[np.float32]]:
-    """Yield the corners [4, 2] of each text box in the strips, clockwise from the top left.
+def _detect_boxes(ocr: Any, strips: Pixels) -> Iterator[tuple[NDArray[np.float32], float]]:
+    """Yield each text box's corners [4, 2], clockwise from the top left, and its confidence.
 
     The detector's time grows with the area, so it only gets regions with a high line contrast.
     """
@@ -156,9 +165,8 @@ def _detect_boxes(ocr: Any, strips: Pixels) -> Iterator[NDArray[np.float32]]:
 
         rows = _widen_to_stride(top, height, strips.shape[0])
         columns = _widen_to_stride(left * _COLUMN_STEP, width * _COLUMN_STEP, strips.shape[1])
-        boxes = ocr.text_det(strips[rows, columns]).boxes
-        if boxes is not None:
-            yield from boxes + np.array([columns.start, rows.start], np.float32)
+        for box, score in detect_lines(ocr, strips[rows, columns]):
+            yield box.astype(np.float32) + np.array([columns.start, rows.start], np.float32), score
 
 
 def _widen_to_stride(start: int, length: int, limit: int) -> slice:

@@ -6,8 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import cache_models
@@ -75,6 +77,18 @@ def load_ocr(min_score: float, min_box_score: float = 0.5, min_line_width: int =
     )
     ocr.text_det = _load_detector(ocr.cfg.Det)
     return ocr
+
+
+def detect_lines(ocr: Any, bgr: Pixels) -> list[tuple[NDArray[np.int32], float]]:
+    """Return the corners [4, 2] and the confidence of each text box, from top to bottom.
+
+    The detector's own call sorts its boxes but not their scores (rapidocr 3.10.0).
+    """
+    detector = ocr.text_det
+    probabilities = detector.session(detector.get_preprocess()(bgr))
+    boxes, scores = detector.postprocess_op(probabilities, bgr.shape[:2])
+    lines = zip(boxes, map(float, scores), strict=True)
+    return sorted(lines, key=lambda line: (line[0][0, 1], line[0][0, 0]))
 
 
 def _load_detector(settings: Any) -> Any:

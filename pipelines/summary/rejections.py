@@ -18,6 +18,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.thresholds import thresholds
 from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.images import USELESS_CAPTION_RULE
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary.counts import NOT_PACKED
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
@@ -28,6 +29,10 @@ from nextscale.pipelines.summary.subset import Subset, open_subset
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
 MAX_REASONS = 5  # The summary names this many reasons for rejections.
+_OTHER_LANGUAGES = (
+    "  This limit suits English. In our test, it rejected 4 of 12 true texts in other languages: "
+    "see docs/guides/crawls.md"
+)
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"

@@ -6,6 +6,7 @@ from unittest.mock import patch
 import numpy as np
 import pyarrow as pa
 import pytest
+from matplotlib.font_manager import findfont
 from PIL import Image, ImageDraw, ImageFont
 
 from nextscale.infra.image.pixels import decode, to_struct
@@ -84,6 +85,15 @@ def test_position_and_text_decide_whether_a_line_is_a_signature(
     # Text is near an edge within 24 pixels, and near a side within 48. At the top, it must be near
     # both. A copyright sign counts anywhere, and a short number does not.
     assert Line(text, 1.0, is_at_top, to_edge, to_side).is_signature == expected
+
+
+@pytest.mark.parametrize("name", ["chelsea.png", "coffee.png", "rocket.jpg"])
+def test_a_credit_in_cyrillic_letters_counts_although_it_is_not_read(photos, name) -> None:
+    image = read(photos / name).resize((624, 416))
+    font = ImageFont.truetype(findfont("DejaVu Sans"), 20)
+    ImageDraw.Draw(image).text((612, 404), "Иван Петров, Казань", "white", font, "rs")
+    [(score, _)] = scores([image])
+    assert score > THRESHOLD
 
 
 def test_faint_text_is_read(photos: Path) -> None:
