@@ -146,19 +146,22 @@ def _count_coefficients(luma: Floats) -> Floats:
     return counts.astype(np.float32)
 
 
+def quantisation_steps(qualities: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return the steps [qualities, 4 * 4] of the lowest frequencies, as in libjpeg's jcparam.c."""
+    percent = np.where(qualities < 50, 5000 // qualities, 200 - 2 * qualities)
+    return np.asarray((percent[:, None] * _STEPS.ravel() + 50) // 100).clip(1, 255)
+
+
 @lru_cache(maxsize=1)
 def _quantisation_patterns() -> tuple[Floats, Floats]:
     """Return two tables that rate how well DCT coefficients fit each JPEG quality.
-
-    The quantisation steps are scaled by quality as in libjpeg's jcparam.c.
 
     Returns:
         Two arrays [qualities, 4 * 4 * values]. The first is 1 for a value at a multiple of its
         step, and -1 halfway between two multiples. The second is 1 for the values that count. Both
         are 0 for values that round to zero, and for steps of 2 or less.
     """
-    percent = np.where(_QUALITIES < 50, 5000 // _QUALITIES, 200 - 2 * _QUALITIES)
-    steps = ((percent[:, None] * _STEPS.ravel() + 50) // 100).clip(1, 255)[..., None]
+    steps = quantisation_steps(_QUALITIES)[..., None]
     multiples = np.arange(_MAX_COEFFICIENT) / steps
     is_nonzero = ((multiples > 0.5) & (steps > 2)).astype(np.float32)
     cosines = np.cos(2 * np.pi * multiples).astype(np.float32) * is_nonzero

@@ -27,13 +27,13 @@ IMAGE = (
 ).split()
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # Frames have no caption.
 OPERATORS = {
-    "image": [*IMAGE, "defects", "detail"],
+    "image": [*IMAGE, "defects", "compression", "detail"],
     "video": [
         # `clip_hash` replaces `perceptual_hash`, and writes the same column.
         *(name for name in IMAGE if name not in (*WITH_CAPTION, "perceptual_hash")),
         *("clip_hash", "logo", "subtitles", "moving_area", "motion"),
     ],
-    "pair": [*IMAGE, "pair_changes", "edit_types", "edit_similarity"],
+    "pair": [*IMAGE, "compression", "pair_changes", "edit_types", "edit_similarity"],
     "text": ["language", "minhash"],
     "web": ["web_text", "web_images"],
     "conversation": ["web_text", "web_images"],
