@@ -67,6 +67,8 @@ OVERRIDE = "override"
 """The reason of a person's decision, the name of its label, and the engine of its caption."""
 CORRECTED = "corrected_caption"
 """An optional input column of operators, with the captions that a person has corrected."""
+ROUTED_STYLE = "routed_style"
+"""An input column of captions, with the name of the first style whose `when` an image meets."""
 
 REJECTIONS = (FORGOTTEN, NOT_IN_SUBSET, NO_CLIP, COORDINATES_LOST, *PACK_LIMITS)
 """Types of errors that reject a row for its content; a retry would not change them."""

@@ -17,7 +17,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.recipe_paths import as_written
-from nextscale.infra.schema import CAPTIONS, CHOICES
+from nextscale.infra.schema import CAPTIONS, CHOICES, ROUTED_STYLE
 from nextscale.operators.columns import append_rows
 from nextscale.operators.models.image_features import ImageFeatures, TokenIds, features_of
 from nextscale.operators.vlm.answers import (
@@ -121,6 +121,8 @@ class Caption(RequestParameters):
             columns.extend(style.reads)
         if len(self.all_styles) > 1:
             columns.append("sample_id")  # The id seeds the draw.
+        if any(style.when for style in styles):
+            columns.append(ROUTED_STYLE)
         return tuple(dict.fromkeys(columns))
 
     @property
@@ -269,8 +271,10 @@ class Caption(RequestParameters):
                     plans[row] = given_plan
                     continue
 
+            routed = [style for style in self.styles if style.name == values.get(ROUTED_STYLE)]
+            styles = routed or [style for style in self.all_styles if not style.when]
             try:
-                filled_styles = fill_styles(self.all_styles, values, self.max_value_characters)
+                filled_styles = fill_styles(styles, values, self.max_value_characters)
             except MissingValueError as error:
                 if self.optional and error.type == "no_caption":
                     plans[row] = []

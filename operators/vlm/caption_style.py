@@ -33,6 +33,9 @@ class Style:
     name: str  # Unique name of the style. The style `given` is the caption from the source.
     # Prompt text, path of a .txt file, or name of a bundled prompt. The style `given` has none.
     prompt: PathOrName = ""
+    # An SQL condition over the scores. An image gets the first style whose condition it meets, and
+    # otherwise draws from the styles without one. Only recipes support it.
+    when: str = ""
     weight: float = 1.0  # How often this style is drawn, relative to the other styles.
     max_tokens: int = 200  # Maximum length of an answer, in tokens.
     # Captions with fewer characters fail the check `too_short`. Default: 12, or one letter or digit
@@ -70,8 +73,11 @@ def check_styles(styles: Sequence[Style], per_image: int) -> None:
     for name in names:
         if not name or names.count(name) > 1:
             raise ConfigError(f"style name `{name}` is empty or not unique")
-    if per_image > max(len(names), 1):
-        raise ConfigError(f"`per_image` is {per_image}, but there are {len(names)} styles")
+    num_drawn = sum(not style.when for style in styles)
+    if styles and not num_drawn:
+        raise ConfigError("each style has a `when`: add one without, for the remaining images")
+    if per_image > max(num_drawn, 1):
+        raise ConfigError(f"`per_image` is {per_image}, but there are {num_drawn} styles to draw")
 
 
 class FilledStyle(NamedTuple):

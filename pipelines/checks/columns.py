@@ -42,9 +42,12 @@ def check_rules(recipe: Recipe) -> None:
 
 @check_rules.register
 def _check_image_rules(recipe: ImageRecipe) -> None:
+    scores = rule_columns(*score_schemas(recipe))
     if recipe.captions.keep_given_if:
-        scores = rule_columns(*score_schemas(recipe))
         check_condition(recipe.captions.keep_given_if, scores, "captions.keep_given_if")
+    for style in recipe.captions.operator.styles:
+        if style.when:
+            check_condition(style.when, scores, f"captions.operator.styles.{style.name}.when")
     columns = check_scores(recipe)
     _check_caption_rules(recipe, columns, caption_schema(caption_scorers(recipe)))
 

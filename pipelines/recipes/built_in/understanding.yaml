@@ -1,5 +1,5 @@
-# Images for captioning (paper, 5.1): also documents, charts and scene text, whose captions a VLM
-# rewrites. Their looks do not matter, so no rule uses the aesthetic score.
+# Images for captioning (paper, 5.1): also documents, charts, scene text and named things. A VLM
+# rewrites their captions. Their looks do not matter, so no rule uses the aesthetic score.
 # To change paths and rules, copy this file to the current folder. The mixtures then use your copy.
 
 dataset: understanding
@@ -13,13 +13,17 @@ encoder: {model: google/siglip2-base-patch16-224}   # Compares the new captions 
 
 scores:
   - name: heuristics
-    operators: [perceptual_hash, clarity]
+    operators: [perceptual_hash, compression, clarity]
+  - name: models               # These scores choose the prompt for each image.
+    gate: rules
+    operators: [text_in_image, similarity, image_embedding]
 
 duplicates: {}
 
 decide:
   rules:                       # A sample is rejected by the first rule that it fails.
     - {name: small, keep: "least(width, height) >= 256"}
+    - {name: ruined_jpeg, keep: "file_quality > 15"}
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
 
@@ -30,7 +34,18 @@ captions:
     engine: openai
     base_url: http://localhost:8000/v1
     model: Qwen/Qwen3-VL-8B-Instruct
-    prompt: refine.txt         # Corrects and completes the given caption.
+    max_value_characters: 12000      # The text of a whole page fits into its prompt.
+    styles:                    # An image gets the first style whose condition it meets.
+      - name: text_rich        # Transcribes scene text, tables and charts, with the help of OCR.
+        when: text_fraction > 0.05 AND length(ocr_text) >= 20
+        prompt: text_rich.txt
+        max_tokens: 1500
+        max_characters: 8000
+      - name: world_knowledge  # The alt text fits the image, and has a capital inside a sentence.
+        when: caption_similarity > 0.105 AND regexp_matches(caption, '[\pL,] \p{Lu}\p{Ll}')
+        prompt: world_knowledge.txt
+      - {name: refined, when: "caption <> ''", prompt: refine.txt}
+      - {name: described, prompt: describe.txt}
   rules: [{name: bad_caption, keep: "len(checks) = 0"}]
 
 documents: {level: 256, task: i2t}

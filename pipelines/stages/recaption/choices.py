@@ -17,6 +17,7 @@ from nextscale.infra.schema import (
     CAPTION_VARIANT,
     CHOICES,
     CORRECTED,
+    ROUTED_STYLE,
     SOURCE_TEXT_SCORES,
     SOURCE_TEXTS,
     TEXT_CHOICES,
@@ -25,6 +26,7 @@ from nextscale.infra.sql.queries import connect_in_memory, quote
 from nextscale.infra.sql.texts import metadata_of_text
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.vlm.caption_style import Style
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, select_duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.decisions.values import columns_of, value_sql
@@ -79,9 +81,25 @@ class GivenChoicesInput(_ChoicesInput):
 
     condition: str | None = None  # The validated SQL of `Captions.keep_given_if`.
     text_conditions: tuple[str, ...] = ()  # The validated SQL that each further caption must meet.
-    condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in both.
+    routes: tuple[Style, ...] = ()  # The styles that have a validated condition `when`.
+    condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in all three.
     caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
     duplicates: tuple[TableRecord, ...] = ()  # The tables of duplicates that the conditions read.
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (*super().columns, ROUTED_STYLE) if self.routes else super().columns
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return a part's kept samples. With ``routes``, they also have `ROUTED_STYLE`."""
+        rows = super().rows(storage, part)
+        if not self.routes:
+            return rows
+        scored = self._add_scores(storage, self.parts[part], rows)
+        names = pa.nulls(len(rows), pa.string())
+        for style in reversed(self.routes):  # The first matching style is set last.
+            names = pc.if_else(passes_gate(style.when, scored), style.name, names)
+        return rows.append_column(ROUTED_STYLE, names)
 
     def part(self, number: int) -> InputPart:
         """Return a part's stable name and input versions, which include the conditions."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CAPTIONS, SOURCE_TEXT_SCORES
+from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SOURCE_TEXT_SCORES
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
@@ -77,6 +77,8 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     text_conditions = conditions_on_texts(recipe.decide.rules, curated.decisions, text_columns)
     text_conditions += (condition,) if condition else ()
     duplicates = curated.parts[0].duplicates if curated.parts else ()
+    routes = tuple(style for style in caption.styles if style.when)
+    all_conditions = (*text_conditions, *(style.when for style in routes))
     kept = GivenChoicesInput(
         parts,
         curated.decisions,
@@ -86,7 +88,8 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         inherited=curated.inherited,
         condition=condition,
         text_conditions=text_conditions,
-        condition_scores=score_columns(recipe, curated, _scores_in(recipe, text_conditions)),
+        routes=routes,
+        condition_scores=score_columns(recipe, curated, _scores_in(recipe, all_conditions)),
         caption_scores=caption_scores,
         duplicates=tuple(table for table in duplicates if duplicates_in(table, text_conditions)),
     )
@@ -153,7 +156,8 @@ def _use_stored_embeddings(
 def prompt_scores(recipe: ImageRecipe) -> tuple[str, ...]:
     """Return the score columns that the captioning prompts refer to."""
     reads = recipe.captions.operator.reads
-    return tuple(name for name in reads if name not in SAMPLE_COLUMNS and not is_transient(name))
+    other_columns = (*SAMPLE_COLUMNS, ROUTED_STYLE)
+    return tuple(name for name in reads if name not in other_columns and not is_transient(name))
 
 
 def caption_scorers(recipe: ImageRecipe) -> tuple[Operator, ...]:

@@ -51,7 +51,8 @@ def test_included_prompts_are_valid() -> None:
         "judge_same_subject.txt": (),
         "judge_subject.txt": ("caption",),
         "world_knowledge.txt": ("caption", "metadata"),
-        "text_rich.txt": ("ocr_text",),
+        "text_rich.txt": ("caption", "ocr_text"),
+        "instruct_text.txt": ("ocr_text",),
         "transition.txt": ("caption",),
     }
 
