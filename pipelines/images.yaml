@@ -24,7 +24,7 @@ probe:
 
 scores:                            # Each group has its own table. Adding one recomputes no other.
   - name: heuristics               # This group needs no models, and scores every image.
-    operators: [perceptual_hash, detail, clarity, borders, colour]
+    operators: [perceptual_hash, detail, compression, clarity, borders, colour]
   - name: models                   # Its workers use all GPUs, or else all cores.
     gate: rules                    # Skips the images that the rules up to `blurred` reject.
     operators:                     # Add your own: {use: my_module:MyOperator}.
@@ -35,7 +35,7 @@ scores:                            # Each group has its own table. Adding one re
       - overlays                   # Detects watermarks, collages and camera shake.
       - image_embedding            # Enables finding crops, search and learned scores.
   - name: ocr                      # train_tokenizer_full sees images with text more often.
-    gate: aesthetic > 4.3
+    gate: rules
     operators: [{use: text_in_image, recognize: false}]
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: rules
@@ -53,6 +53,7 @@ decide:
       keep: >-
         least(width, height, (metadata ->> 'original_width')::INT,
         (metadata ->> 'original_height')::INT) >= 256
+    - {name: ruined_jpeg, keep: "file_quality > 15"}
     - {name: blurred, keep: "clarity > 0.3"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: shaken, keep: "camera_shake - clarity < 0.18 OR image_type != 'photo'"}

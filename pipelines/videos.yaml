@@ -27,9 +27,12 @@ scores:
     operators: [clip_hash, clarity, screen, logo, subtitles, moving_area, motion]
     pool: {unit_rows: 32, batch_rows: 8}
   - name: models
-    gate: rules                    # Skips the clips that the rules before `copy` reject.
+    gate: rules                    # Skips the clips that the rules up to `logo` reject.
+    all_images: false              # All operators share the encoder's pass over the 4 frames.
     operators:
       - aesthetics
+      - image_type
+      - overlays                   # Detects the watermarks of stock agencies.
       - use: topics
         prompts:
           person: [a person, people, a man, a woman, a face]
@@ -68,6 +71,8 @@ decide:
     - {name: score_box, keep: "score_box < 0.8"}       # Rejects the scores of sports broadcasts.
     - {name: subtitles, keep: "subtitles < 0.8"}       # Also rejects titles and time stamps.
     - {name: logo, keep: "logo < 0.17"}
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: copy, keep: "NOT perceptual_duplicate"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: clarity, top: 0.5, by: clarity}           # Our scores have other scales, so these are

@@ -1,6 +1,7 @@
 """A chat endpoint on loopback whose answers come from a function."""
 
 import base64
+import email
 import io
 import json
 import threading
@@ -34,7 +35,8 @@ def chat_server(respond: Respond, *, hides_trials: bool = True) -> Iterator[str]
         wbufsize = -1  # one packet for headers and body is faster
 
         def do_POST(self) -> None:
-            request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            request = parse_request(self.headers["Content-Type"], body)
             trial_answer = answer_trial(request) if hides_trials else None
             self.answer(*((200, trial_answer) if trial_answer else respond(request)))
 
@@ -62,6 +64,22 @@ def chat_server(respond: Respond, *, hides_trials: bool = True) -> Iterator[str]
         server.shutdown()
         server.server_close()
         thread.join()
+
+
+def parse_request(content_type: str, body: bytes) -> Any:
+    """Return a request's JSON, or the fields of its form, with the uploaded files as ``images``."""
+    if content_type == "application/json":
+        return json.loads(body)
+    form = email.message_from_bytes(f"Content-Type: {content_type}\r\n\r\n".encode() + body)
+    request: dict[str, Any] = {}
+    for part in form.get_payload():
+        name = part.get_param("name", header="Content-Disposition")
+        content = part.get_payload(decode=True)
+        if name in ("image", "image[]"):
+            request.setdefault("images", []).append(content)
+        else:
+            request[name] = content.decode()
+    return request
 
 
 def completion(text: str, num_tokens: int = 9, num_prompt_tokens: int = 700) -> bytes:

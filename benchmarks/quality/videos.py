@@ -8,6 +8,7 @@ the same `footage` show the same recording. A path without a suffix is a folder 
     still      nothing moves, or slides
     blurred    out of focus, or heavily compressed
     overlay    burnt-in subtitles, logos, watermarks or drawings
+    watermark  the preview of a stock agency, with its name across the frame
     title      title cards, credits and blank frames
     tiny       the short side is below 256 pixels
 """
@@ -175,6 +176,7 @@ def compare(videos: Sequence[Video]) -> list[Result]:
         Result("`good` seconds kept", kept("good"), "at least 85%"),
         Result("`good` seconds kept, in shots of at least 2 s", kept("good", min_s=2)),
         *(Result(f"`{label}` seconds kept", kept(label)) for label in faults),
+        Result("`watermark` seconds kept", kept("watermark"), "at most 10%"),
         Result("documents with a foreign or empty frame, or copies", faulty, "at most 5%"),
     ]
 

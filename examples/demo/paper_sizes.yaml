@@ -40,6 +40,7 @@ clips:
   documents.level: 256
   tokenize.operator: *level
 edits:
+  generate: null                         # No editing model runs on two cores.
   sources:                               # without the three published datasets
     - name: synthetic
       kind: pairs

@@ -58,6 +58,7 @@ class Request(Generic[T]):
     body: Mapping[str, Any] | None  # The JSON of a POST request, or None for a GET request.
     # Converts the response's JSON and its latency in seconds. Raises ValueError if it is unusable.
     read: Callable[[Any, float], T]
+    images: tuple[bytes, ...] = ()  # PNG files to upload. With these, the body is sent as a form.
 
 
 @dataclass
@@ -166,9 +167,7 @@ class Client:
     async def _open_session(self) -> "aiohttp.ClientSession":
         import aiohttp
 
-        headers = {"Content-Type": "application/json"}
-        if self._key:
-            headers["Authorization"] = f"Bearer {self._key}"
+        headers = {"Authorization": f"Bearer {self._key}"} if self._key else {}
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_S),
             timeout=aiohttp.ClientTimeout(total=self._endpoint.timeout_s),
@@ -335,7 +334,7 @@ class Client:
 
         method = "GET" if request.body is None else "POST"
         url = server.url + request.path
-        data = None if request.body is None else io.BytesIO(json.dumps(request.body).encode())
+        data = _encode_body(request)
         started_s = time.monotonic()
         try:
             async with self._session.request(
@@ -384,6 +383,25 @@ def send_once(endpoint: Endpoint, request: Request[T]) -> T | EndpointError:
     """Send one request to an endpoint's first address, without retries."""
     with Client(endpoint, probe=request) as client:
         return client.send_once(request)
+
+
+def _encode_body(request: Request[Any]) -> Any:
+    """Return a request's body for one attempt: None, JSON, or a multipart form with its images."""
+    import aiohttp
+
+    if request.body is None:
+        return None
+    if not request.images:
+        content = io.BytesIO(json.dumps(request.body).encode())
+        return aiohttp.BytesIOPayload(content, content_type="application/json", disposition=None)
+
+    form = aiohttp.FormData(quote_fields=False)
+    for name, value in request.body.items():
+        form.add_field(name, value if isinstance(value, str) else json.dumps(value))
+    name = "image" if len(request.images) == 1 else "image[]"  # OpenAI's client does the same.
+    for number, image in enumerate(request.images):
+        form.add_field(name, io.BytesIO(image), content_type="image/png", filename=f"{number}.png")
+    return form
 
 
 def _choose_delay_s(num_failures: int, error: EndpointError) -> float:

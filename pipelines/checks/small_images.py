@@ -33,7 +33,8 @@ def describe_small_images(
     )
     is_one_image = recipe.modality.image_names_in == "uri"
     # Downloaded and generated images do not exist yet.
-    if recipe.level is None or not is_one_image or recipe.media_phase or not has_new_documents:
+    has_media_phase = any(map(recipe.media_phase, recipe.sources))
+    if recipe.level is None or not is_one_image or has_media_phase or not has_new_documents:
         return None
 
     schedules = recipe.tokenizer.schedules

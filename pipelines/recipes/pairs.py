@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, needs_all_images, with_decoder
@@ -12,8 +13,16 @@ from nextscale.operators.pairs.decoded_pair import DecodedPair
 from nextscale.operators.pairs.edit_types import EditTypes
 from nextscale.operators.pairs.pair_changes import PairChanges
 from nextscale.operators.pairs.pair_probe import PairProbe
+from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import (
+    Downloads,
+    Generate,
+    LevelDocuments,
+    Recipe,
+    ScoreGroup,
+)
+from nextscale.pipelines.sources.source import Source
 
 
 def pair_pool() -> Pool:
@@ -44,6 +53,13 @@ class PairDocuments(LevelDocuments):
     pool: Pool = field(default_factory=pair_pool)
 
 
+@dataclass(frozen=True, kw_only=True)
+class GenerateOutputs(Generate):
+    """How the outputs of edits are generated from their inputs and instructions."""
+
+    operator: GenerateEdits  # The endpoint and the settings for editing images.
+
+
 @dataclass(frozen=True, kw_only=True, repr=False)
 class PairRecipe(Recipe):
     """A recipe whose sources contain image edits: input images, an instruction and the result."""
@@ -56,6 +72,30 @@ class PairRecipe(Recipe):
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     # How each kept pair becomes a training document.
     documents: PairDocuments = field(default_factory=PairDocuments)
+    # Generates the outputs of the sources whose `columns` have `generated: true`.
+    generate: GenerateOutputs | None = None
+
+    def _check_generate(self) -> None:
+        sources = [source for source in self.sources if source.has_generated_outputs]
+        if self.generate and not sources:
+            raise ConfigError(
+                "`generate` has no source: add `generated: true` to the `columns` of a table with "
+                "inputs and instructions, or set `generate: null`"
+            )
+        for source in sources:
+            if source.lists_media:
+                raise ConfigError(
+                    f"source `{source.name}` has the kind {source.kind}, but `generated` needs a "
+                    "table: list the inputs and their instructions in Parquet, JSONL or CSV"
+                )
+            if self.generate is None:
+                raise ConfigError(
+                    f"source `{source.name}` has `generated: true`, but no server: add `generate: "
+                    "{operator: {base_url: http://localhost:8001/v1, model: NAME}}`"
+                )
+
+    def media_phase(self, source: Source) -> Downloads | Generate | None:
+        return self.generate if source.has_generated_outputs else self.downloads
 
     @property
     def level(self) -> int:

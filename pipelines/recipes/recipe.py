@@ -94,10 +94,16 @@ class ScoreGroup:
     # Whether image operators score all images of a clip or pair. By default, only detectors (such
     # as NSFW classifiers) do.
     all_images: bool | None = None
+    # For clips, the number of evenly spaced frames that this group decodes, instead of
+    # `clips.probe.num_frames`. Detectors then score only these frames too.
+    num_frames: int | None = None
     pool: Pool = field(default_factory=Pool)  # The workers that compute this group's scores.
 
     def __post_init__(self) -> None:
         check_name("score group", self.name)
+        check_range(self, ("num_frames",), 1)
+        if self.num_frames and self.all_images:
+            raise ConfigError("num_frames and all_images exclude each other: remove one")
         if self.name == CONTENTS_GROUP:
             raise ConfigError(f"score group `{self.name}` has the name of a view: rename it")
         if not self.operators:
@@ -313,6 +319,7 @@ class Recipe:
                 )
 
         self._configure_media_phase()
+        self._check_num_frames()
         self._use_given_embeddings()
         self._reject_references()
         self._use_encoder()
@@ -358,22 +365,34 @@ class Recipe:
 
     def _configure_media_phase(self) -> None:
         """Validate `downloads` and `generate`, and pass the workspace's path to every source."""
-        changes: dict[str, Any] = {"workspace": self.storage.root}
-        if self.generate is not None:
-            if self.downloads is not None:
-                raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
-            # Only a sample that is a single image names that image in the column `uri`.
-            is_one_image = self.modality.image_names_in == "uri"
-            if not is_one_image or any(source.kind != "parquet" for source in self.sources):
-                raise ConfigError(
-                    "`generate` needs sources of kind `parquet` with captions, which become images"
-                )
-            changes["image_column"] = ""  # The sources only provide captions.
-        elif self.downloads is not None and self.modality.image_names_in is None:
+        self._check_generate()
+        if self.downloads is not None and self.modality.image_names_in is None:
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
 
+        changes: dict[str, Any] = {"workspace": self.storage.root}
+        if self.generate is not None and self.modality.image_names_in == "uri":
+            changes["image_column"] = ""  # The sources only provide captions.
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
+
+    def _check_num_frames(self) -> None:
+        """Raise ConfigError if a score group has a setting that only applies to clips."""
+        for group in self.scores:
+            if group.num_frames:
+                raise ConfigError(f"scores.{group.name}.num_frames is for videos: remove it")
+
+    def _check_generate(self) -> None:
+        """Raise ConfigError if `generate` does not fit the sources."""
+        if self.generate is None:
+            return
+        if self.downloads is not None:
+            raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
+        # Only a sample that is a single image names that image in the column `uri`.
+        is_one_image = self.modality.image_names_in == "uri"
+        if not is_one_image or any(source.kind != "parquet" for source in self.sources):
+            raise ConfigError(
+                "`generate` needs sources of kind `parquet` with captions, which become images"
+            )
 
     def _use_given_embeddings(self) -> None:
         """Tell the sources which published embeddings to keep, because they drop all others."""
@@ -536,15 +555,13 @@ class Recipe:
     def storage(self) -> Storage:
         return Storage(self._root)
 
-    @property
-    def media_phase(self) -> Downloads | Generate | None:
-        """The phase that writes images to the workspace, if any."""
+    def media_phase(self, source: Source) -> Downloads | Generate | None:
+        """Return the phase that writes a source's images to the workspace, if there is one."""
         return self.downloads or self.generate
 
-    @property
-    def index_kind(self) -> Tables:
-        """The kind of table that lists a source. Links are not samples yet."""
-        return Tables.LINKS if self.media_phase else Tables.SAMPLES
+    def index_kind(self, source: Source) -> Tables:
+        """Return the kind of table that lists a source. Links are not samples yet."""
+        return Tables.LINKS if self.media_phase(source) else Tables.SAMPLES
 
     def _check_hold_out(self) -> None:
         """Raise ConfigError if the settings of the validation split are invalid."""

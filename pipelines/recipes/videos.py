@@ -17,7 +17,7 @@ from nextscale.operators.image.frame_scores import (
 )
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, name_of
 from nextscale.operators.video.candidate_frames import CandidateFrames
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.flow.motion_classes import MotionRule
@@ -28,6 +28,7 @@ from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
+from nextscale.pipelines.sources.source import Source
 
 # The ends of a clip may contain a transition or frames of another shot. They have no candidates for
 # this many seconds, up to a quarter of the clip.
@@ -141,8 +142,7 @@ class VideoRecipe(Recipe):
     def level(self) -> int:
         return self.documents.level
 
-    @property
-    def index_kind(self) -> Tables:
+    def index_kind(self, source: Source) -> Tables:
         return Tables.SAMPLES if self.clips.shots is None else Tables.VIDEOS
 
     @property
@@ -174,7 +174,20 @@ class VideoRecipe(Recipe):
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         operators = [self._for_clips(operator, group) for operator in group.operators]
-        return (self._probe, *with_decoder(self._candidates, operators))
+        probe = self._probe
+        if group.num_frames:
+            probe = replace(probe, num_frames=group.num_frames, every_s=None)
+        return (probe, *with_decoder(self._candidates, operators))
+
+    def _check_num_frames(self) -> None:
+        """Raise ConfigError if a group changes its frames, although it measures whole clips."""
+        for group in self.scores:
+            others = [operator for operator in group.operators if not is_for_images(operator)]
+            if group.num_frames and others:
+                raise ConfigError(
+                    f"scores.{group.name}.num_frames is for image operators: move "
+                    f"{name_of(others[0])} to another group, or set clips.probe.num_frames"
+                )
 
     def candidate_probe(self, short_side: int, partner_short_side: int) -> ClipProbe:
         """Return the decoder of candidate frames, with these short sides in pixels.
@@ -239,5 +252,6 @@ class VideoRecipe(Recipe):
             probe = Probe(crop_bars=self.clips.probe.crop_bars)
             return self._compare_all_images(replace(operator, by=methods), ALL_IMAGES.name, probe)
         if is_for_images(operator):
-            return FrameScores(operator, given_key, needs_all_images(operator, group.all_images))
+            all_images = False if group.num_frames else group.all_images
+            return FrameScores(operator, given_key, needs_all_images(operator, all_images))
         return operator

@@ -69,12 +69,17 @@ class PairColumns:
     turn: str = ""
     # Whether a single image contains the input on its left and the output on its right.
     halves: bool = False
+    # Whether `images` only lists the inputs, because the recipe's `generate` creates the outputs.
+    generated: bool = False
 
     def __post_init__(self) -> None:
         if len(self.images) < 1 or not all(self.images):
             raise ConfigError("`images` is empty: list the columns of the inputs, then the output")
         if self.max_score <= 0:
             raise ConfigError(f"max_score is {self.max_score}: use the best possible rating")
+        has_turns = bool(self.group or self.turn) or "{" in self.instruction + "".join(self.images)
+        if self.generated and (self.mask or self.halves or has_turns):
+            raise ConfigError("`generated` is for single edits without `mask` or `halves`")
 
     @property
     def names(self) -> tuple[str, ...]:

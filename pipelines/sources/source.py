@@ -400,6 +400,11 @@ class Source(TableOptions):
         return self.kind in ("folder", "webdataset")
 
     @property
+    def has_generated_outputs(self) -> bool:
+        """Whether the source has only the inputs and the instructions of edits."""
+        return self.columns is not None and self.columns.generated
+
+    @property
     def may_repeat_keys(self) -> bool:
         """Whether several rows can have the same key. Paths in folders and tars are unique."""
         return not self.lists_media or bool(self.key_column)

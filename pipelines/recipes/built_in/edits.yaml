@@ -1,5 +1,5 @@
-# The editing data of the paper (5.3.1): UniWorld-V1, RealEdit, ShareGPT-4o-Image and your own pairs,
-# as they are published on Hugging Face, from their files to packs.
+# The editing data of the paper (5.3.1): UniWorld-V1, RealEdit and ShareGPT-4o-Image, as they are
+# published on Hugging Face, and synthetic edits, from their files to packs.
 #   nextscale pack edits sources.uniworld.path=... sources.realedit.path=... (and so on)
 # The mixtures of the paper use it from level 512 on. For other datasets, replace `format`: see
 # docs/guides/edits.md.
@@ -12,19 +12,28 @@ sources:
   - {name: uniworld, kind: pairs, format: uniworld, path: workspace/UniWorld-V1}
   - {name: realedit, kind: pairs, format: realedit, path: workspace/RealEdit}    # It lists URLs.
   - {name: sharegpt4o, kind: pairs, format: sharegpt4o, path: workspace/ShareGPT-4o-Image}
-  - name: synthetic            # Reads Parquet, JSON, JSONL or CSV, with paths or embedded images.
+  - name: synthetic            # The recipe `edit_instructions` writes these inputs and instructions.
     kind: pairs
-    path: workspace/synthetic-edits
-    columns: {images: [input, output], instruction: instruction, edit_type: type}
+    path: workspace/nextflow/exports/edit_instructions-parquet/data
+    columns: {images: [image], instruction: caption, edit_type: style, generated: true}
 
 downloads: {}                  # Downloads the images of RealEdit.
+generate:                      # A server with OpenAI's /images/edits creates the synthetic outputs.
+  operator: {base_url: http://localhost:8001/v1, model: Qwen/Qwen-Image-Edit-2511}
+
+encoder: {model: google/siglip2-base-patch16-224}
 
 scores:
   - name: heuristics           # This group needs no models.
-    operators: [perceptual_hash, pair_changes, edit_types]
+    operators: [perceptual_hash, compression, clarity, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
-  - name: judge                # A VLM rates each pair that has changed.
-    gate: changed_fraction >= 0.002 OR colour_cast >= 10
+  - name: models               # Checks the outputs for watermarks.
+    gate: rules
+    all_images: false
+    operators: [image_type, overlays]
+    pool: {unit_rows: 128, batch_rows: 16}
+  - name: judge                # A VLM rates each pair that passes the other rules.
+    gate: rules
     operators:
       - use: judge
         prompt: judge_edit.txt
@@ -36,6 +45,8 @@ scores:
 decide:
   rules:                       # A sample is rejected by the first rule that it fails.
     - {name: small, keep: "least(width, height, input_width, input_height) >= 512"}
+    - {name: ruined_jpeg, keep: "file_quality > 15"}
+    - {name: blurred, keep: "clarity > 0.3"}         # Also rejects empty outputs.
     # Documents undo the shifts and stretches of editing models. An edit of the whole image needs no
     # alignment: it has such a category, or it changes all colours and keeps the outlines.
     - name: not_aligned
@@ -44,6 +55,8 @@ decide:
         OR (colour_cast >= 25 OR changed_fraction >= 0.8) AND edge_similarity >= 0.15
     - {name: distorted, keep: "stretch < 1.15 OR alignment_error IS NULL"}
     - {name: unchanged, keep: "changed_fraction >= 0.002 OR colour_cast >= 10"}
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}
+    - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: bad_edit, keep: "least(edit_followed, edit_preserved) >= 4"}
     # `nextscale workspace audit` finds subsets with more than 5% bad pairs, and prints a rule that
     # drops them.

@@ -18,11 +18,12 @@ encoder:                           # The model is a Hugging Face Hub id or a fol
 
 scores:
   - name: heuristics               # This group needs no models.
-    operators: [perceptual_hash, clarity, pair_changes, edit_types]
+    operators: [perceptual_hash, compression, clarity, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
   - name: models                   # Compares the change and the output with the instruction.
     gate: rules
-    operators: [edit_similarity, similarity]
+    all_images: false              # Only the output is checked for watermarks.
+    operators: [edit_similarity, similarity, image_type, overlays]
     pool: {unit_rows: 128, batch_rows: 16}
   - name: judge                    # The server's model rates each edit from 1 to 5.
     gate: rules
@@ -46,17 +47,23 @@ decide:
   rules:                           # A sample is rejected by the first rule that it fails.
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: small, keep: "least(width, height, input_width, input_height) >= 256"}
+    - {name: ruined_jpeg, keep: "file_quality > 15"}
+    - {name: blurred, keep: "clarity > 0.3"}           # Also rejects empty outputs.
     - {name: distorted, keep: "stretch < 1.15 OR alignment_error IS NULL"}
     - {name: unchanged, keep: "changed_fraction >= 0.002 OR colour_cast >= 10"}
     # Documents undo the shifts and stretches of editing models. An edit of the whole image needs no
     # alignment: it has such a category, or it changes all colours and keeps the outlines.
     # With SigLIP 2, an edit that clearly follows its instruction stays too, although not aligned.
-    # Remove this rule for `task: subject`.
+    # For `task: subject`, remove this rule and the next.
     - name: not_aligned
       keep: >-
         is_aligned OR coalesce(edit_category, '') IN ('View', 'Style', 'Global')
         OR (colour_cast >= 25 OR changed_fraction >= 0.8) AND edge_similarity >= 0.15
         OR edit_direction > 0.04
+    - name: unrelated              # Without an alignment, the outlines or the content must remain.
+      keep: is_aligned OR edge_similarity >= 0.15 OR input_similarity > 0.68
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - name: wrong_edit             # For a pose or a position, the text only has to fit the image.
       keep: >-
         edit_direction > 0.04 OR NOT names_content AND caption_similarity > 0.06

@@ -16,9 +16,17 @@ clips:
     max_clip_s: 10                 # Longer shots are split into equal clips.
   probe: {crop_bars: true}         # Remove black bars from all frames.
 
+encoder:                           # The model is a Hugging Face Hub id or a folder.
+  model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
+
 scores:
   - name: heuristics               # These operators share 4 decoded frames of each clip.
     operators: [clip_hash, clarity, screen, logo, subtitles, moving_area, motion]
+    pool: {unit_rows: 32, batch_rows: 8}
+  - name: models                   # Detects the watermarks of stock agencies.
+    gate: rules                    # Skips the clips that the rules up to `logo` reject.
+    num_frames: 1                  # A watermark is in all frames, so the middle one suffices.
+    operators: [image_type, overlays]
     pool: {unit_rows: 32, batch_rows: 8}
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: moving_fraction > 0.003 OR motion > 2
@@ -43,6 +51,8 @@ decide:
     - {name: score_box, keep: "score_box < 0.8"}       # Rejects the scores of sports broadcasts.
     - {name: subtitles, keep: "subtitles < 0.8"}       # Also rejects titles and time stamps.
     - {name: logo, keep: "logo < 0.17"}
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: copy, keep: "NOT perceptual_duplicate"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
 

@@ -17,7 +17,8 @@ from nextscale.pipelines.sources.source import Row, Source
 def identify_pairs(source: Source, rows: Sequence[Row]) -> None:
     """Derive the keys of pairs from their images, in place. Call this before `locate_images`.
 
-    The key is ``input.png -> output.png``, or a hash if the table contains an image.
+    The key is ``input.png -> output.png``, or a hash if the table contains an image or the output
+    is generated.
     """
     # Pairs in tars have no offset, and keep their members' name as the key.
     in_tables = [row for row in rows if row.get("files") and row.get("offset") is not None]
@@ -46,9 +47,12 @@ def _identify_pair(source: Source, row: Row, cells: Any) -> None:
         return
 
     names = [_name_image(source, row["uri"], image) for image in images]
+    is_generated = source.pair_columns.generated
+    if is_generated:  # The output does not exist yet, and one input may have several instructions.
+        names[-1] = row["caption"] or ""
     has_bytes = any(isinstance(image, bytes) for image in images)
     key = digest(*names) if has_bytes else " -> ".join(names)
-    if all(isinstance(image, bytes) for image in images):
+    if all(isinstance(image, bytes) for image in images) and not is_generated:
         row["content_hash"] = key  # `Pairs.hash_contents` gives the whole edit the same hash.
     # This changes `row` in place.
     identify_by_content(source, row, key)

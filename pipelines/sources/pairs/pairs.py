@@ -71,6 +71,8 @@ def pair_rows(source: Source, record: Record) -> Iterator[dict[str, Any]]:
             row["metadata"] = to_json(metadata | added)
             row["caption"] = _require_instruction(pair) if columns.instruction else None
             row["files"] = _image_locations(pair.images, record.folder)
+            if columns.generated:  # `GenerateEdits` replaces this empty path by the output.
+                row["files"] += _image_locations([PairImage("")], record.folder)
             # A single Parquet cell may hold several images, so it is only checked on loading.
             is_single_file = len(row["files"]) < 2 and row["files"][0]["column"] is None
             if is_single_file and not columns.halves:

@@ -1,4 +1,4 @@
-"""Download the images of a source that only has URLs, or generate them from its captions.
+"""Download the images of a source that only has URLs, or generate them from its texts.
 
     links/<source>  ─► samples/<source>
 
@@ -38,8 +38,8 @@ class LinkInput(SampleInput):
         return read_samples(storage, self.samples, part).sort_by("sample_id")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Append ``bytes``: the document if it contains the image URLs, and otherwise null."""
-        if self.source.modality.image_names_in == "bytes":
+        """Append the documents with image URLs or the inputs to edit, or else null ``bytes``."""
+        if self.source.modality.image_names_in == "bytes" or self.source.has_generated_outputs:
             return read_media(self.source, rows)
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 
@@ -49,7 +49,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
 
     It stores the images in the workspace, and their locations in ``samples/<source>``.
     """
-    section = recipe.media_phase
+    section = recipe.media_phase(source)
     assert section is not None
     operator = replace(section.operator, workspace=recipe.storage.path())
     if isinstance(operator, DownloadImages) and recipe.blocklist:
@@ -76,12 +76,10 @@ def check_downloads(recipe: Recipe, listings: Listings) -> None:
     """
     if recipe.downloads is not None:
         require_packages("aiohttp", "protego", "cachetools")
-    if recipe.media_phase is not None:  # The recipe downloads or generates its images.
-        return
 
     for source in recipe.sources:
         can_name_images = source.modality.image_names_in is not None
-        if source.lists_media or not can_name_images:
+        if source.lists_media or not can_name_images or recipe.media_phase(source):
             continue
         url = find_url(source, listings[source.name])
         if url:

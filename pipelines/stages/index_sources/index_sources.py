@@ -32,9 +32,9 @@ def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
             )
             archive_index = run.update(phase)
 
-        table = recipe.index_kind.of(source.name)
+        table = recipe.index_kind(source).of(source.name)
         record = index_and_join(recipe.storage, source, entries, run.action, table, archive_index)
-        if recipe.media_phase:
+        if recipe.media_phase(source):
             record = run.update(download_phase(recipe, source, record))
         samples.append(record)
     return tuple(samples)

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError, ConfirmationError
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import CAPTIONS, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.sql.results import is_loss
@@ -70,6 +70,7 @@ logger = logging.getLogger(__name__)
 
 VERSION = 6  # Increase it whenever the same settings produce different files.
 MAX_TASKS = 1_000  # Each task receives the records of all parts, so the cost grows quadratically.
+_STYLE = CAPTIONS.field("style")  # This column of an image's caption is exported like a score.
 _MAX_CHOICES_CHARS = 500  # An error message truncates its list of metadata fields to this length.
 
 
@@ -109,7 +110,7 @@ def export_dataset(
         images: "original" exports images at full size, and "level" exports the documents' JPEGs.
         by_size: Whether to write one folder per image size. It needs ``images="level"``.
         one_caption: Whether a text file of the format `folder` gets only one of several captions.
-        scores: The score columns to add to each row.
+        scores: The score columns to add to each row, or ``style`` for the style of a caption.
         fields: The metadata fields to export, or ``["all"]``. The default is licence, author and
             URL.
         seed: The random seed for the order of the examples within a shard.
@@ -291,6 +292,8 @@ def _score_fields(recipe: Recipe, settings: Settings) -> dict[str, pa.Field]:
         for field in schema:
             if field.name not in reserved_names and "binary" not in str(field.type):
                 exportable[field.name] = field
+    if settings.example == "image":
+        exportable.setdefault(_STYLE.name, _STYLE)
     return exportable
 
 
@@ -393,6 +396,12 @@ def _plan(
             versions += document_phase.input.part(number).versions
         versions.append(held_out_versions.get(samples_part.origin, ""))
 
+        score_files = [record.path(part.part) for record in score_tables]
+        if _STYLE.name in settings.scores and score_fields[_STYLE.name] is _STYLE:
+            captions = tables[Tables.CAPTIONS.of(recipe.dataset)]
+            score_files.append(captions.path(part.index))
+            versions.append(captions.parts[part.index].version)
+
         job = ExportJob(
             number=number,
             version=digest(*versions),
@@ -400,7 +409,7 @@ def _plan(
             documents=documents.path(number),
             samples=part.samples.path(part.part),
             decisions=decisions.path(part.index),
-            scores=tuple(record.path(part.part) for record in score_tables),
+            scores=tuple(score_files),
             names={},
         )
         jobs.append(job)

@@ -53,6 +53,6 @@ def compact_dataset(
     # Only the tables that index a source are merged here. `run` then updates the later tables.
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
-            for kind in (recipe.index_kind, Tables.ARCHIVES):
+            for kind in (recipe.index_kind(source), Tables.ARCHIVES):
                 compact(recipe.storage, source, kind.of(source.name))
     return run(recipe, last_step, ray_address=ray_address, num_cpus=num_cpus, name=name)

@@ -20,6 +20,7 @@ from nextscale.pipelines.tools.workspace.yaml_text import (
 
 _OPERATORS = "scores.models.operators"
 _ENCODER_OPERATORS = ("image_type", "overlays", "web_junk", "similarity", "image_embedding")
+_WATERMARK_RULES = ("decide.rules.tiled_watermark", "decide.rules.watermark")
 _ENCODER_RULES = (
     *("shaken", "tiled_watermark", "watermark", "collage"),
     *("placeholder", "icon_sheet", "lone_logo", "screenshot", "advert"),
@@ -149,6 +150,8 @@ def _adapt_videos(text: str, options: StarterOptions) -> str:
         paper = copy_entries(paper, text, "decide.rules.small")  # It suits the default level.
         text = remove_entries(paper, "decide.rules.slow")
         return set_value(text, "documents.level", str(options.level))
+    if not options.has_encoder:
+        text = remove_entries(text, "encoder", "scores.models", *_WATERMARK_RULES)
     if options.server or options.has_captioner:
         variant = _variant("server" if options.server else "captioner")
         text = copy_entries(text, variant, "transitions.operator")
@@ -162,7 +165,10 @@ def _adapt_edits(text: str, options: StarterOptions) -> str:
     if not options.server:
         text = remove_entries(text, "scores.judge", "decide.rules.bad_edit")
     if not options.has_encoder:
-        text = remove_entries(text, "encoder", "scores.models", "decide.rules.wrong_edit")
+        rules = ("decide.rules.wrong_edit", *_WATERMARK_RULES)
+        text = remove_entries(text, "encoder", "scores.models", *rules)
+        # Only the encoder recognises a scene in another view.
+        text = re.sub(r"input_similarity > .*", "coalesce(edit_category, '') = 'View'", text)
         text = re.sub(r"\s+OR edit_direction .*", "", text)
     return text
 

@@ -2,7 +2,7 @@
 
 scores:                            # Each group has its own table. Adding one recomputes no other.
   - name: heuristics               # This group needs no models, and scores every image.
-    operators: [perceptual_hash, detail, clarity, borders, colour]
+    operators: [perceptual_hash, detail, compression, clarity, borders, colour]
   - name: models                   # Its workers use all GPUs, or else all cores.
     gate: rules                    # Skips the images that the rules up to `blurred` reject.
     operators:                     # Add your own: {use: my_module:MyOperator}.
@@ -33,6 +33,7 @@ decide:
         NOT regexp_matches(coalesce(metadata ->> 'url', ''),
         '^https?://([^/]+\.)?(alamy|bigstockphoto|canstockphoto|colourbox|depositphotos|dreamstime'
         || '|ftcdn|gettyimages|pngtree|previews\.123rf|shutterstock|vectorstock)\.')
+    - {name: ruined_jpeg, keep: "file_quality > 15"}
     - {name: blurred, keep: "clarity > 0.3"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: placeholder, keep: "placeholder < 0.5"}   # The limits suit SigLIP 2.

@@ -92,8 +92,10 @@ def media_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
         return np.zeros_like(rows)
     # Remote media take one request per row (at most, for tables), or one per batch if they are in
     # tars. Downloaded and generated images (`media_phase`) are always in tars.
-    are_all_tars = all(source.kind == "webdataset" for source in recipe.sources)
-    rows_per_request = phase.pool.batch_rows if recipe.media_phase or are_all_tars else 1
+    are_all_tars = all(
+        source.kind == "webdataset" or recipe.media_phase(source) for source in recipe.sources
+    )
+    rows_per_request = phase.pool.batch_rows if are_all_tars else 1
     return rows / rows_per_request
 
 

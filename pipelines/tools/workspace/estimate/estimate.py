@@ -271,7 +271,8 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
         """Compute a table for the sample, and record its estimate."""
         kind, name, _ = parse_table(phase.table)
         # If media are downloaded or generated, the source is indexed as links instead of samples.
-        index_kind = Tables.LINKS if recipe.media_phase else Tables.SAMPLES
+        has_links = any(recipe.media_phase(each) for each in recipe.sources if each.name == name)
+        index_kind = Tables.LINKS if has_links else Tables.SAMPLES
         if kind == Tables.UNJOINED:  # The sample has its annotations already.
             record = TableRecord(phase.table, fingerprint="", row_spec="", key="", parts=())
         elif kind == index_kind:  # The sample replaces the index of the whole source.
