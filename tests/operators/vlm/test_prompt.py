@@ -52,7 +52,12 @@ def test_included_prompts_are_valid() -> None:
         "judge_subject.txt": ("caption",),
         "world_knowledge.txt": ("caption", "metadata"),
         "text_rich.txt": ("caption", "ocr_text"),
+        "instruct_background.txt": (),
+        "instruct_motion.txt": (),
+        "instruct_style.txt": (),
         "instruct_text.txt": ("ocr_text",),
+        "instruct_tone.txt": (),
+        "instruct_view.txt": (),
         "transition.txt": ("caption",),
     }
 

@@ -399,4 +399,6 @@ def test_all_built_in_recipes_ask_one_address_for_one_model():
         server for path in files for server in find_servers(yaml.safe_load(path.read_text()))
     ]
     assert len(servers) >= 6
-    assert len(set(servers)) == 1
+    # One server writes and judges all texts, and another one edits images.
+    addresses, models = zip(*servers, strict=True)
+    assert len(set(servers)) == len(set(addresses)) == len(set(models)) == 2

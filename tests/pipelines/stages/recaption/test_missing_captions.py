@@ -183,8 +183,8 @@ def test_init_chooses_the_captioner_by_the_number_of_missing_captions(
     save(*captions)
     notes = init.create_recipe("images", "data", **options).notes
     assert note in notes[0]
-    # The other two notes show an example and name the recipe, so there is no warning.
-    assert len(notes) == 3
+    # The other notes concern unsafe content, an example and the recipe, so there is no warning.
+    assert len(notes) == 4
     recipe = nextscale.load_recipe("images.yaml")
     assert (recipe.captions.operator.engine, recipe.captions.operator.keep_given) == (engine, True)
     assert recipe.documents.allow_no_text == allows_no_text
