@@ -25,8 +25,7 @@ from nextscale.infra.networks.codebook import (
 )
 from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 
-# Bits flip at most half as often as in Infinity. More noise was not clearly better in the ablations
-# (docs/paper.md).
+# Bits flip at most half as often as in Infinity. docs/paper.md measures the gain of this default.
 _MAX_FLIP_FACTOR = 0.5
 
 
