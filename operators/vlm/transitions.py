@@ -101,7 +101,8 @@ class Transitions(RequestParameters):
     clip stays without a caption, and the answer is in ``variants``. The request for a transition
     contains both frames and their times in the clip. ``caption_encoder`` compares each text with
     the frames of its request. A transition only needs half of ``min_match``, because it may say no
-    more than "He walks out of view."
+    more than "He walks out of view." Such a true text may still fail, so a clip whose transitions
+    only fail this comparison stays without transitions, and the failed ones are in ``variants``.
 
     ``engine``, ``model`` and ``prompt_hash`` refer to the transitions if there are any, and else to
     the caption. Token counts and latencies are summed over all requests. ``checks`` contains the
@@ -116,7 +117,7 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 6
+    version: ClassVar[int] = 7
 
     # What writes the texts. `openai` asks an OpenAI-compatible endpoint, `transformers` runs the
     # model in the workers, and `vllm` starts vLLM on the cluster's GPUs. `none` and `given` only
@@ -211,14 +212,19 @@ class Transitions(RequestParameters):
 
         results: list[dict[str, Any]] = [{} for _ in errors]
         for row, (caption, has_new_caption, generated, _) in drafts.items():
+            # Some bad answers are dropped, so that rules do not reject a good clip because of them.
+            dropped = []
             transitions = generated
             if has_new_caption:
                 caption, *transitions = generated
-                # A bad answer is dropped, so that rules do not reject a good clip because of it.
                 if caption["checks"]:
-                    results[row]["variants"] = [caption]
+                    dropped.append(caption)
                     caption = None
-            results[row]["transitions"] = transitions
+            failed = [text for text in transitions if text["checks"]]
+            if failed and all(text["checks"] == [MISMATCH] for text in failed):
+                dropped += failed
+                transitions = []  # A document has a text between all of its frames, or none.
+            results[row] = {"transitions": transitions, "variants": dropped or None}
 
             failures = [text["error"] for text in generated if text["error"]]
             if failures:
