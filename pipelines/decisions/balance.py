@@ -165,7 +165,7 @@ def cap_for_skew(counts: Collection[int]) -> int:
 
     # Unlike the mean size, the mean of the square roots stays low if several topics are large.
     full_weight = max(_MIN_TOPIC_ROWS, _MIN_TOPIC_FRACTION * total)
-    weights = [min(count, full_weight) for count in others]
+    weights = [min(count / full_weight, 1) ** 2 for count in others]
     typical_size = fmean(map(math.sqrt, others), weights) ** 2
 
     by_number = {str(number): count for number, count in enumerate(counts)}

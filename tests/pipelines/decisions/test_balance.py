@@ -219,6 +219,7 @@ def test_by_default_a_topic_with_60_percent_gets_at_most_30(others, scale) -> No
         ([7], 1),
         ([1000, 1050, 950, 1020, 900], 1),
         ([20] * 6 + [1] * 5, 1),  # A classifier has made five mistakes.
+        ([100] * 5 + [2] * 8, 1),
         ([10**6] * 5 + [20] * 12, 1),
         ([990] + [1] * 10, 0.25),  # This source has one subject.
     ],
