@@ -7,6 +7,7 @@ becomes a further variant.
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, NamedTuple
 
@@ -271,10 +272,8 @@ class Caption(RequestParameters):
                     plans[row] = given_plan
                     continue
 
-            routed = [style for style in self.styles if style.name == values.get(ROUTED_STYLE)]
-            styles = routed or [style for style in self.all_styles if not style.when]
             try:
-                filled_styles = fill_styles(styles, values, self.max_value_characters)
+                filled_styles = self._fill_routed_styles(values)
             except MissingValueError as error:
                 if self.optional and error.type == "no_caption":
                     plans[row] = []
@@ -299,6 +298,18 @@ class Caption(RequestParameters):
                         question = self.request_text(filled, (image,))
                     plans[row].append((filled, question))
         return plans
+
+    def _fill_routed_styles(self, values: dict[str, Any]) -> list[FilledStyle]:
+        """Return the style whose `when` a row meets, or else the styles without a condition.
+
+        These also serve if the row lacks a value for the first one. Raises MissingValueError.
+        """
+        routed = [style for style in self.styles if style.name == values.get(ROUTED_STYLE)]
+        if routed:
+            with suppress(MissingValueError):
+                return fill_styles(routed, values, self.max_value_characters)
+        others = [style for style in self.all_styles if not style.when]
+        return fill_styles(others, values, self.max_value_characters)
 
     def _usable_given(self, values: dict[str, Any]) -> Plan:
         """Return (caption, None) for each of the sample's own captions that passes all checks.

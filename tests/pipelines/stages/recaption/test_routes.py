@@ -61,6 +61,21 @@ def test_the_first_matching_style_wins_and_a_new_limit_only_asks_for_moved_image
     assert query(recipe, styles) == [(["route0"] * 3 + ["route1"] + ["other"] * 3,)]
 
 
+def test_an_image_without_a_value_for_its_route_gets_the_other_style(server):
+    url, prompts = server
+    rows = [{"image": png(0), "title": "Dawn"}, {"image": png(1), "title": None}]
+    write_table("a.parquet", rows)
+    styles = [
+        {"name": "titled", "prompt": "Use {metadata.title}", "when": "clarity > 0"},
+        {"name": "other", "prompt": "Describe it"},
+    ]
+    operator = {"engine": "openai", "base_url": url, "model": "m", "styles": styles}
+    recipe = make_recipe("image", {"kind": "parquet"}, captions={"operator": operator})
+    curate(recipe)
+    assert sorted(query(recipe, "SELECT style FROM captions")) == [("other",), ("titled",)]
+    assert "Use Dawn" in prompts
+
+
 def test_mistakes_in_routes_are_refused_before_any_request(server):
     url, prompts = server
     write_table("a.parquet", [{"image": png(0), "name": "a"}])
