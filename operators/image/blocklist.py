@@ -107,11 +107,7 @@ class Blocklist:
         kinds = []
         samples = zip(batch["image_files"], batch["image_urls"], batch["metadata"], strict=True)
         for row, (files, urls, metadata) in enumerate(samples):
-            kind = (
-                matcher.match_metadata(metadata.as_py())
-                or _first_match(matcher.match_url(url) for url in urls.as_py())
-                or _first_match(matcher.match_file(file) for file in files.as_py())
-            )
+            kind = matcher.match(metadata.as_py(), urls.as_py(), files.as_py())
             kinds.append(kind)
             if kind:
                 errors[row] = listed_error(kind)
@@ -125,6 +121,16 @@ class Matcher:
     lists: dict[str, list[prepared_lists.Arrays]]  # The indexed files for each kind of list.
     max_distance: int
     min_quality: int
+
+    def match(
+        self, metadata: str | None, urls: Iterable[str] = (), files: Iterable[bytes] = ()
+    ) -> str | None:
+        """Return the first kind of list that blocks a sample's metadata, URLs or files, or None."""
+        return (
+            self.match_metadata(metadata)
+            or _first_match(map(self.match_url, urls))
+            or _first_match(map(self.match_file, files))
+        )
 
     def match_url(self, url: str) -> str | None:
         """Return "domains" or "urls" if that kind of list blocks the URL, or else None."""

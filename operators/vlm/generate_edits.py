@@ -25,7 +25,7 @@ class GenerateEdits(GenerateImages):
     `DecodeError`.
     """
 
-    reads: ClassVar[tuple[str, ...]] = ("files", "input_bytes", "caption", "error")
+    reads: ClassVar[tuple[str, ...]] = ("files", "input_bytes", "caption", "metadata", "error")
 
     # Width and height of the outputs, in the endpoint's notation. With null, the server chooses. A
     # fixed size may stretch or crop the images.

@@ -16,6 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.columns import append_results
+from nextscale.operators.image.blocklist import Blocklist, listed_error
 from nextscale.operators.vlm.client import Client, Request
 from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
 from nextscale.operators.vlm.trial import require_answer
@@ -39,11 +40,11 @@ class GenerateImages(Endpoint):
     ConfigError for invalid parameters.
     """
 
-    reads: ClassVar[tuple[str, ...]] = (*LOCATION, "caption", "error")
+    reads: ClassVar[tuple[str, ...]] = (*LOCATION, "caption", "metadata", "error")
     writes: ClassVar[pa.Schema] = DownloadImages.writes
     version: ClassVar[int] = 1
     sends_requests: ClassVar[bool] = True
-    not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace")
+    not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace", "blocklist")
 
     # URL of the endpoint without `/images/…`, such as `http://localhost:8000/v1`, or a
     # list of the URLs of several servers with the same model.
@@ -54,6 +55,7 @@ class GenerateImages(Endpoint):
     # Further fields of the request, such as ``quality: high`` or ``seed: 0``.
     options: dict[str, Any] = field(default_factory=dict)
     workspace: str = ""  # Workspace to which the images are written. Set automatically.
+    blocklist: Blocklist | None = None  # Listed inputs are never sent. Set automatically.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Generate missing images. A row keeps its earlier image if its request is unchanged."""
@@ -61,6 +63,7 @@ class GenerateImages(Endpoint):
         previous = previous_rows(batch)
         captions = batch["caption"].to_pylist()
         inputs = {row: self._inputs(batch, row) for row, error in enumerate(errors) if not error}
+        matcher = self.blocklist.open() if self.blocklist else None
         hashes = {row: list(map(hash_file, files)) for row, files in inputs.items()}
         removed = forgotten.find(Storage(self.workspace), chain.from_iterable(hashes.values()))
 
@@ -71,10 +74,13 @@ class GenerateImages(Endpoint):
             caption = captions[row] or ""
             descriptions[row] = f"request {digest(caption, *hashes[row])}"
             earlier_images = previous[row].get("downloads")
+            listed_kind = matcher and matcher.match(batch["metadata"][row].as_py(), (), inputs[row])
             if removed.intersection(hashes[row]):
                 errors[row] = forgotten.ERROR  # A removed image must not reach a server again.
             elif earlier_images and earlier_images[0]["message"] == descriptions[row]:
                 [stored_images[row]] = earlier_images
+            elif listed_kind:
+                errors[row] = listed_error(listed_kind)
             elif caption.strip():
                 try:
                     requests[row] = self._request(caption, inputs[row])

@@ -16,7 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
-from nextscale.operators.web.download_images import DownloadImages, is_url
+from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.archives import split_archives
@@ -52,7 +52,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
     section = recipe.media_phase(source)
     assert section is not None
     operator = replace(section.operator, workspace=recipe.storage.path())
-    if isinstance(operator, DownloadImages) and recipe.blocklist:
+    if recipe.blocklist:
         operator = replace(operator, blocklist=recipe.blocklist)
     return Phase(
         table=Tables.SAMPLES.of(source.name),

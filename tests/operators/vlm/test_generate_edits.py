@@ -1,6 +1,7 @@
 """Synthetic edits: from images to instructions and outputs, and the requests of later runs."""
 
 import base64
+import hashlib
 import io
 import json
 from collections import Counter
@@ -156,6 +157,20 @@ def test_a_forgotten_input_loses_its_output_and_is_not_sent_again(editor):
     assert query(recipe, "SELECT caption FROM results WHERE status = 'kept'") == [("Edit 90.",)]
 
 
+def test_a_listed_input_is_not_sent(editor):
+    url, requests = editor
+    rows = [{"input": grey(level), "instruction": f"Edit {level}."} for level in (30, 90)]
+    write_table("a.parquet", rows)
+    Path("md5.txt").write_text(hashlib.md5(grey(30)).hexdigest())
+    generate = {"operator": {"base_url": url, "model": "editor"}}
+    source = {"kind": "pairs", "columns": COLUMNS}
+    recipe = make_recipe("pair", source, generate=generate, blocklist={"md5": "md5.txt"})
+    curate(recipe)
+    assert [request["prompt"] for request in requests] == ["Edit 90."]
+    failed = query(recipe, "SELECT reason FROM results WHERE status = 'failed'")
+    assert failed == [("blocklist:md5",)]
+
+
 def test_other_sources_keep_their_own_outputs(editor):
     url, requests = editor
     write_table("a.parquet", [{"input": grey(30), "instruction": "Invert."}])
@@ -203,19 +218,38 @@ def test_the_built_in_recipes_turn_photographs_into_edits_of_the_requested_tasks
     photograph = Image.open(photos / "astronaut.png").convert("RGB").resize((600, 600))
     for number in range(6):
         photograph.crop((8 * number, 0, 8 * number + 512, 512)).save(f"data/{number}.jpg")
-    with chat_server(write_instruction) as url:
-        changes = ["sources.inputs.kind=folder", "sources.inputs.path=data"]
-        changes.append(f"captions.operator.base_url={url}")
-        assert main(["curate", "edit_instructions", *changes]) == 0
-        options = ["--format", "parquet", "--scores", "style"]
-        assert main(["export", "edit_instructions", *changes, *options]) == 0
+        Path(f"data/{number}.txt").write_text("An astronaut in an orange suit")
+    photo_recipe = {
+        "dataset": "curated",
+        "workspace": "curated",
+        "sources": [{"name": "mine", "kind": "folder", "path": "data"}],
+        "captions": {"operator": {"engine": "given"}},
+        "documents": {"level": 256},
+    }
+    Path("curated.yaml").write_text(json.dumps(photo_recipe))
 
-    url, requests = editor
+    editor_url, requests = editor
     synthetic = config.read(recipe_path("edits"))["sources"][-1]
-    changes = {"sources": [synthetic], "generate.operator.base_url": url, "decide": {}}
+    changes = {"sources": [synthetic], "generate.operator.base_url": editor_url, "decide": {}}
     changes["scores"] = [{"name": "types", "operators": ["edit_types"]}]
     dataset = nextscale.open("edits", changes | {"documents.level": 256})
-    dataset.curate()
+
+    def run_chain():
+        parquet = ["--format", "parquet"]
+        assert main(["curate", "curated.yaml"]) == 0
+        assert main(["export", "curated.yaml", *parquet, "--output", "workspace/edit-inputs"]) == 0
+        server = f"captions.operator.base_url={writer_url}"
+        assert main(["curate", "edit_instructions", server]) == 0
+        assert main(["export", "edit_instructions", server, *parquet, "--scores", "style"]) == 0
+        dataset.curate()
+
+    with chat_server(write_instruction) as writer_url:
+        Path("data/0.jpg").rename("0.jpg")
+        run_chain()
+        # A new photograph moves the others within the exports, but only it needs a new output.
+        Path("0.jpg").rename("data/0.jpg")
+        run_chain()
+
     rows = dataset.sql("SELECT caption, edit_type FROM results WHERE dataset = 'edits'")
     assert len(rows) == len(requests) == 6
     assert all(f"kind {row.edit_type} here" in row.caption for row in rows.itertuples())
