@@ -7,8 +7,9 @@
 dataset: edit_instructions
 workspace: workspace/nextflow
 
-sources:                       # Use curated images, such as an export of the recipe `photos`.
-  - {name: inputs, kind: webdataset, path: workspace/edit-inputs}
+sources:                       # Use curated images, such as a Parquet export of the recipe `photos`.
+  # With this key, an image keeps its instruction and its output when the export changes.
+  - {name: inputs, kind: parquet, path: workspace/edit-inputs/data, key_column: sample_id}
 
 scores:
   - name: ocr

@@ -27,10 +27,10 @@ scores:
   - name: heuristics           # This group needs no models.
     operators: [perceptual_hash, compression, clarity, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
-  - name: models               # Checks the outputs for watermarks.
+  - name: models               # Compares the outputs with the inputs, and finds watermarks.
     gate: rules
     all_images: false
-    operators: [image_type, overlays]
+    operators: [edit_similarity, image_type, overlays]
     pool: {unit_rows: 128, batch_rows: 16}
   - name: judge                # A VLM rates each pair that passes the other rules.
     gate: rules
@@ -55,6 +55,8 @@ decide:
         OR (colour_cast >= 25 OR changed_fraction >= 0.8) AND edge_similarity >= 0.15
     - {name: distorted, keep: "stretch < 1.15 OR alignment_error IS NULL"}
     - {name: unchanged, keep: "changed_fraction >= 0.002 OR colour_cast >= 10"}
+    - name: unrelated          # Without an alignment, the outlines or the content must remain.
+      keep: is_aligned OR edge_similarity >= 0.15 OR input_similarity > 0.68
     - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: bad_edit, keep: "least(edit_followed, edit_preserved) >= 4"}

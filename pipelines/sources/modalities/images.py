@@ -100,7 +100,7 @@ class Images(Modality):
 
         for sample in samples:
             captions = json.loads(sample.get("metadata") or "{}").get(SEVERAL)
-            if captions and isinstance(captions, list) and isinstance(captions[0], str):
+            if isinstance(captions, list) and len(captions) > 1 and isinstance(captions[0], str):
                 return (
                     f"images such as {sample['key']} have several captions, which their repeats "
                     "use in turn: if the lines of a text file are one caption, set "
