@@ -11,6 +11,9 @@ micro-step m of rank r reads position ``s + m N + r``, so that all ranks process
 at the same time.
 """
 
+import logging
+import os
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -41,13 +44,18 @@ else:  # Without PyTorch, the stream is a plain iterable.
         return
 
 
+logger = logging.getLogger(__name__)
+
 _MAX_EPOCHS = 1 << 31
 _NUMBERS_AT_ONCE = 1 << 16  # Pack numbers are computed in chunks of this size, to bound memory.
 
-# The two slots of `PackStream._progress`. The first holds the key of the last finished pass and the
+# The slots of `PackStream._progress`. The first holds the key of the last finished pass and the
 # next epoch, as `pass_key * _MAX_EPOCHS + epoch`. The second is 1 if loader workers read the packs.
+# The third has the epoch of the last pass that has begun, or `_NONE`.
 _PASS_AND_EPOCH = 0
 _HAS_WORKERS = 1
+_BEGUN_EPOCH = 2
+_NONE = -1
 
 
 class _Position(NamedTuple):
@@ -64,7 +72,8 @@ class PackStream(IterableDataset[Pack]):
 
     Each pass over the stream or its DataLoader reads the rest of an epoch, and the next pass reads
     the whole next epoch. A pass that stops early does not count, unless loader workers have already
-    read its last pack.
+    read its last pack. The next pass then repeats its packs, with a warning, unless you call
+    `set_epoch`.
 
     Only complete steps are read; `num_dropped` packs at the end are not, but the next epoch reads
     them. The ``collate_fn`` of the DataLoader runs on each pack in the loader's workers.
@@ -74,8 +83,8 @@ class PackStream(IterableDataset[Pack]):
         self,
         packs: Packs,
         *,
-        rank: int = 0,
-        num_ranks: int = 1,
+        rank: int | None = None,
+        num_ranks: int | None = None,
         micro_steps: int = 1,
         epoch: int = 0,
         packs_consumed: int = 0,
@@ -89,7 +98,8 @@ class PackStream(IterableDataset[Pack]):
         Args:
             packs: The result of `open_packs`.
             rank: The data-parallel rank of this process, from 0.
-            num_ranks: The number of data-parallel ranks.
+            num_ranks: The number of data-parallel ranks. Set both or neither. By default, they are
+                those of ``torch.distributed``, whose ranks must then all be data-parallel.
             micro_steps: The number of packs that each rank reads per optimizer step.
             epoch: The epoch to start in, from 0.
             packs_consumed: The number of packs that all ranks together have read in this epoch.
@@ -101,9 +111,11 @@ class PackStream(IterableDataset[Pack]):
                 for a remote store, and 0 for a local folder, where threads cost more than reading.
 
         Raises:
-            ValueError: An argument is out of range, or the packs do not fill one step.
+            ValueError: An argument is out of range, the rank is unknown, or the packs do not fill
+                one step.
         """
         super().__init__()
+        rank, num_ranks = _find_rank(rank, num_ranks)
         if num_ranks < 1 or micro_steps < 1 or not 0 <= rank < num_ranks:
             raise ValueError(
                 f"rank is {rank}, num_ranks is {num_ranks} and micro_steps is {micro_steps}: use "
@@ -140,7 +152,7 @@ class PackStream(IterableDataset[Pack]):
         self._num_passes = 0
 
         # Loader workers get copies of the stream, so they report their progress in shared memory.
-        self._progress: Any = np.array([epoch, 0])
+        self._progress: Any = np.array([epoch, 0, _NONE])
         if torch is not None:
             self._progress = torch.from_numpy(self._progress)
             self._progress.share_memory_()
@@ -173,6 +185,30 @@ class PackStream(IterableDataset[Pack]):
     def __len__(self) -> int:
         """Number of packs of this rank: one per micro-step."""
         return self.num_steps * self.micro_steps
+
+    def set_epoch(self, epoch: int) -> None:
+        """Let the next pass read this epoch, also in persistent loader workers.
+
+        The stream's first epoch still starts at ``packs_consumed``.
+
+        Raises:
+            ValueError: The epoch is negative, or Accelerate would divide a rank's packs again.
+        """
+        if not 0 <= epoch < _MAX_EPOCHS:
+            raise ValueError(f"epoch is {epoch}: use 0 or more")
+        # A loader from `accelerator.prepare` calls this method before each pass. Nothing else tells
+        # a dataset that it has been wrapped (accelerate 1.x, data_loader.py).
+        if sys._getframe(1).f_globals["__name__"].startswith("accelerate."):
+            if self.num_ranks > 1:
+                raise ValueError(
+                    f"the stream only has the packs of one of {self.num_ranks} ranks, which "
+                    "Accelerate would divide again: do not pass its loader to `accelerator.prepare`"
+                )
+            if epoch <= self.epoch:  # Accelerate counts from 0, also if the stream has resumed.
+                return
+        self._progress[_PASS_AND_EPOCH] = epoch
+        self._progress[_BEGUN_EPOCH] = _NONE
+        self._position = self._find_start()
 
     def state_dict(self) -> dict[str, int]:
         """Return the position after the last pack, for torchdata's StatefulDataLoader.
@@ -209,6 +245,7 @@ class PackStream(IterableDataset[Pack]):
 
         self._start = self._position = _Position(**position)
         self._progress[_PASS_AND_EPOCH] = self._start.epoch
+        self._progress[_BEGUN_EPOCH] = _NONE
 
     def pack_numbers(self) -> list[int]:
         """Return the numbers of this rank's packs in the current or next pass."""
@@ -285,6 +322,8 @@ class PackStream(IterableDataset[Pack]):
         self._num_passes += 1
         pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
         start = self._position = self._find_start(pass_key)
+        if worker_id == 0:
+            self._warn_of_repetition(start.epoch)
         num_micro_steps = self._count_steps(start.packs_consumed) * self.micro_steps
         last_micro_step = start.micro_step - 1
         worker_micro_steps = range(start.micro_step + worker_id, num_micro_steps, num_workers)
@@ -303,10 +342,43 @@ class PackStream(IterableDataset[Pack]):
                 self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
                 yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
         finally:  # The epoch also ends if the caller stops right after the last pack.
-            if last_micro_step == num_micro_steps - 1:
+            # An abandoned pass may only be closed after `set_epoch` has chosen another epoch.
+            if last_micro_step == num_micro_steps - 1 and self.epoch == start.epoch:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)
                 # Publish this pass's key and the next epoch as one integer in shared memory.
                 self._progress[_PASS_AND_EPOCH] = pass_key * _MAX_EPOCHS + start.epoch + 1
+
+    def _warn_of_repetition(self, epoch: int) -> None:
+        """Record that a pass over an epoch begins, and warn if the last one has not finished it."""
+        if self._progress[_BEGUN_EPOCH] == epoch and self.rank == 0:
+            logger.warning(
+                f"epoch {epoch} starts again with the same packs, because the last pass stopped "
+                "early: call `stream.set_epoch(epoch)` before each pass"
+            )
+        self._progress[_BEGUN_EPOCH] = epoch
+
+
+def _find_rank(rank: int | None, num_ranks: int | None) -> tuple[int, int]:
+    """Return the given rank and number of ranks, or else those of PyTorch. Raises ValueError."""
+    if rank is not None and num_ranks is not None:
+        return rank, num_ranks
+    if rank is not None or num_ranks is not None:
+        raise ValueError(f"rank is {rank} and num_ranks is {num_ranks}: set both or neither")
+    if (
+        torch is not None
+        and torch.distributed.is_available()
+        and torch.distributed.is_initialized()
+    ):
+        return torch.distributed.get_rank(), torch.distributed.get_world_size()
+
+    # The launchers of PyTorch, Slurm and Open MPI set these variables.
+    for name in ("WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
+        if os.environ.get(name, "1") not in ("", "1"):
+            raise ValueError(
+                f"{name} is {os.environ[name]}, but the rank is unknown: create the stream after "
+                "`torch.distributed.init_process_group`, or set `rank` and `num_ranks`"
+            )
+    return 0, 1
 
 
 def read_ahead(

@@ -274,6 +274,69 @@ def test_packs_are_a_dataset_that_accelerate_splits_between_ranks(packs: Packs) 
         assert [content(pack) for pack in resumed] == [18 + rank, 20 + rank, 22 if not rank else 0]
 
 
+@pytest.mark.parametrize("dispatch_batches", [False, True])
+def test_accelerate_cannot_divide_a_stream_again(packs: Packs, dispatch_batches: bool) -> None:
+    data_loader = pytest.importorskip("accelerate.data_loader")
+    loader = DataLoader(PackStream(packs, rank=0, num_ranks=2), collate_fn=lambda batch: batch[0])
+    prepared = data_loader.prepare_data_loader(
+        loader, None, 2, 0, put_on_device=True, dispatch_batches=dispatch_batches
+    )
+    with pytest.raises(ValueError, match="would divide again"):
+        next(iter(prepared))
+
+
+def test_accelerate_does_not_rewind_a_resumed_stream(packs: Packs) -> None:
+    data_loader = pytest.importorskip("accelerate.data_loader")
+    stream = PackStream(packs, epoch=3, packs_consumed=20)
+    expected = stream.pack_numbers()
+    loader = DataLoader(stream, collate_fn=lambda batch: batch[0])
+    prepared = data_loader.prepare_data_loader(loader, None, 1, 0, dispatch_batches=False)
+    assert [content(pack) for pack in prepared] == expected
+
+
+@pytest.mark.parametrize(("num_workers", "is_persistent"), [(0, False), (2, False), (2, True)])
+def test_short_epochs_read_new_packs_with_set_epoch(packs, num_workers, is_persistent) -> None:
+    stream = PackStream(packs, epoch=1, packs_consumed=2)
+    options = {"num_workers": num_workers, "persistent_workers": is_persistent}
+    loader = DataLoader(stream, batch_size=None, collate_fn=content, **options)
+    # The third pass ends at its last pack, but must not advance the epoch that follows it.
+    for epoch, consumed, num_steps in ((1, 2, 4), (2, 0, 4), (3, 0, NUM_PACKS), (0, 0, 4)):
+        stream.set_epoch(epoch)
+        expected = PackStream(packs, epoch=epoch, packs_consumed=consumed).pack_numbers()
+        assert list(itertools.islice(loader, num_steps)) == expected[:num_steps]
+
+
+def test_only_a_pass_that_repeats_its_packs_warns(packs: Packs, monkeypatch) -> None:
+    messages: list[str] = []
+    monkeypatch.setattr("nextscale.packing.reader.logger.warning", messages.append)
+    stream = PackStream(packs)
+    list(stream)
+    first = [content(pack) for pack in itertools.islice(stream, 4)]
+    stream.set_epoch(1)
+    next(iter(stream))
+    assert messages == []
+    assert [content(pack) for pack in itertools.islice(stream, 4)] == first
+    [message] = messages
+    assert "epoch 1 starts again" in message
+
+
+def test_the_rank_comes_from_pytorch_and_is_never_guessed(packs: Packs, monkeypatch) -> None:
+    from torch import distributed
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    with pytest.raises(ValueError, match="set both or neither"):
+        PackStream(packs, num_ranks=4)
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    with pytest.raises(ValueError, match="WORLD_SIZE is 4, but the rank is unknown"):
+        PackStream(packs)
+
+    distributed.init_process_group("fake", store=FakeStore(), rank=3, world_size=4)
+    try:
+        assert PackStream(packs).pack_numbers() == [3, 7, 11, 15, 19]
+    finally:
+        distributed.destroy_process_group()
+
+
 def digest(pack: Pack) -> str:
     """Return a hash of all fields and arrays of a pack."""
     hasher = hashlib.sha256(repr((pack.index, pack.error)).encode())
@@ -395,7 +458,7 @@ def test_invalid_stream_arguments_are_refused(packs: Packs) -> None:
     with pytest.raises(ValueError, match="micro_steps is 0"):
         PackStream(packs, micro_steps=0)
     with pytest.raises(ValueError, match="23 packs do not fill a step of 8 ranks and 3 micro"):
-        PackStream(packs, num_ranks=8, micro_steps=3)
+        PackStream(packs, rank=0, num_ranks=8, micro_steps=3)
     with pytest.raises(ValueError, match="packs_consumed is 24: use 0 to 23"):
         PackStream(packs, packs_consumed=24)
     with pytest.raises(ValueError, match="epoch is -1"):
