@@ -28,7 +28,8 @@ _COLUMNS = [
         "without_text",
         pa.bool_(),
         "",
-        "Whether the instructions are dropped, for classifier-free guidance.",
+        "Whether the prompt is dropped in epoch 0, for classifier-free guidance. The plan's files "
+        "only mark edits, and express other dropped prompts by `first_segment`.",
     ),
     column("num_tokens", pa.int64(), "positions", "Total length of the packed segments."),
     column("num_loss", pa.int64(), "positions", "Number of positions with a target."),

@@ -34,6 +34,8 @@ from nextscale.infra.tables.records import TableRecord, load_record, record_at, 
 # These tables have the path <kind>/<name>/<group>, and each group gets its own view.
 _BY_GROUP = ("filters", "scores", "duplicates")
 _FOOTAGE_KINDS = (*KINDS, "videos", "shots")
+# A plan's files only mark the dropped instructions of edits. A dropped prompt is a skipped segment.
+_WITHOUT_TEXT = "without_text OR (piece = 0 AND first_segment > 0)"
 # The kinds of tables that each derived view reads.
 _KINDS_BY_VIEW = {
     "scores": ("samples", "scores"),
@@ -240,7 +242,8 @@ def make_views(
         plans = [
             f"SELECT {literal(parse_table(record.table).name)} AS pack_set, "
             f"{stored_columns('pack_plan')} "
-            f"FROM {scan_files(storage, record.metadata['plan'])}"
+            f"FROM (SELECT * REPLACE ({_WITHOUT_TEXT} AS without_text) "
+            f"FROM {scan_files(storage, record.metadata['plan'])})"
             for record in tables["packs"]
         ]
         views.append(View("pack_plan", "\nUNION ALL BY NAME\n".join(plans)))
