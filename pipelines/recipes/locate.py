@@ -13,32 +13,35 @@ def open_workspace(place: str) -> Storage:
     storage = Storage(workspace_path(place))
     if not storage.exists():
         raise ConfigError(
-            f"workspace {storage.root} does not exist: name your recipe, and run `nextscale "
-            "curate` first"
+            f"workspace {storage.root} does not exist: run `nextscale curate` first, or name "
+            "another one with workspace=PATH"
         )
     return storage
 
 
-def find_packs(name: str, workspace: str) -> tuple[str, str]:
-    """Return the name of packs and their workspace. ``name`` may be the recipe that wrote them."""
+def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
+    """Return the name of packs and their workspace.
+
+    ``name`` may be the recipe that wrote them, whose own workspace is then the default.
+    """
     if not name.endswith(RECIPE_SUFFIXES):
-        return name, workspace_path(workspace)
+        return name, workspace_path(workspace or ".")
     kind = check_kind(name, "dataset", "mixture")
     tree = config.read(name)
+    location = workspace_path(workspace or name)
     if kind == "mixture":
-        return str(tree["name"]), workspace_path(name)
+        return str(tree["name"]), location
 
     # This import is deferred because it loads the operators.
     from nextscale.pipelines.recipes.load import build_recipe
 
-    recipe = build_recipe(tree)
-    return recipe.tokens_name, recipe.workspace
+    return build_recipe(tree).tokens_name, location
 
 
-def workspace_path(place: str) -> str:
+def workspace_path(place: str, overrides: config.Overrides = ()) -> str:
     """Return the recipe's workspace if ``place`` names a recipe, and otherwise ``place`` itself."""
     if not is_recipe(place):
         return place
     check_kind(place, "dataset", "mixture")
-    tree = config.read(recipe_path(place))
+    tree = config.read(recipe_path(place), overrides)
     return str(config.convert(tree.get("workspace"), FilePath, "workspace"))

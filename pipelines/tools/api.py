@@ -79,6 +79,7 @@ def init(
     path: str | os.PathLike[str],
     output: str | Path | None = None,
     *,
+    workspace: str | os.PathLike[str] | None = None,
     offline: bool = False,
     captions: bool | None = None,
     crawl: bool | None = None,
@@ -92,6 +93,7 @@ def init(
         path: A folder, file or glob pattern. It can be local, or a URL such as
             ``s3://bucket/photos``.
         output: The recipe file to write. Default: the modality's name, such as ``images.yaml``.
+        workspace: The folder or URL for all results. Default: a folder next to the recipe.
         offline: Whether to use the small bundled models instead of SigLIP 2.
         captions: Whether a small local model writes the missing captions of images. By default, it
             does so if more than 5% but at most 1,000 are missing.
@@ -113,6 +115,7 @@ def init(
             media,
             os.fspath(path),
             output,
+            workspace=workspace and os.fspath(workspace),
             offline=offline,
             captions=captions,
             crawl=crawl,

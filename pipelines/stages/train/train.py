@@ -57,7 +57,7 @@ def train_decoder(name: str, overrides: Overrides = ()) -> str:
     recipe.require_section("tokenize")
     recipe.require_section("train")
 
-    advice = f"run `nextscale pack {name}` first"
+    advice = f"run `nextscale pack {name}` first, or name another workspace with workspace=PATH"
     packs = load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice)
     return train_packs(recipe, packs)
 

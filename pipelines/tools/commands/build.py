@@ -60,6 +60,16 @@ def init(
         ),
     ],
     output: Annotated[str | None, output("The recipe file to write (default: MEDIA.yaml).")] = None,
+    workspace: Annotated[
+        str | None,
+        option(
+            "The folder or bucket URL for all results, which the recipe stores (default: "
+            "workspace/NAME next to the recipe). Several recipes can share it.",
+            "--workspace",
+            "-w",
+            metavar="PATH",
+        ),
+    ] = None,
     offline: Annotated[
         bool, option("Score with the small bundled models, which need no download.", "--offline")
     ] = False,
@@ -113,6 +123,7 @@ def init(
         media,
         path,
         output,
+        workspace=workspace,
         offline=offline,
         captions=captions,
         crawl=crawl,
@@ -127,6 +138,7 @@ def doctor(
     recipe: Annotated[
         str | None, argument("A recipe to check as well, together with its workspace.")
     ] = None,
+    overrides: Overrides = None,
     ray: Ray = None,
 ) -> int:
     """Check the installation, the machine, the store and the cluster.
@@ -136,14 +148,14 @@ def doctor(
     from nextscale.pipelines.tools.workspace.doctor import run_checks
 
     status = 0
-    for name, is_ok, text in run_checks(recipe, ray):
+    for name, is_ok, text in run_checks(recipe, ray, overrides or ()):
         print(f"{'ok' if is_ok else 'PROBLEM':<8} {name:<8} {text}", flush=True)
         if not is_ok:
             status = 1
 
     if status == 0:
         if recipe:
-            print_next("curate", recipe)
+            print_next("curate", recipe, overrides=overrides)
         else:
             print_next("init", "images", "FOLDER")
     return status

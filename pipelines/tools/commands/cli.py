@@ -27,7 +27,11 @@ from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
 from nextscale.pipelines.tools.commands import build, edits, look, model, packs, workspace
 from nextscale.pipelines.tools.commands.extras import require_for_command
-from nextscale.pipelines.tools.commands.recipe_argument import default_recipe, reject_folder
+from nextscale.pipelines.tools.commands.recipe_argument import (
+    default_recipe,
+    reject_folder,
+    respell_workspace,
+)
 
 Commands = tuple[Callable[..., int | None], ...]
 SECTIONS: dict[str, Commands] = {
@@ -200,6 +204,7 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments, after inserting the default recipe if the user has left it out."""
+        args = respell_workspace({parameter.name for parameter in self.params}, args)
         # A trial parse, whose first result maps parameter names to their raw values.
         given = self.make_parser(ctx).parse_args(list(args))[0]
         if not given.get("help"):

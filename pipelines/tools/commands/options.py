@@ -43,12 +43,16 @@ RecipeFile = Annotated[
 ]
 Overrides = Annotated[
     list[str] | None,
-    argument("Recipe values to override, such as documents.level=512.", "KEY=VALUE"),
+    argument(
+        "Recipe values to override, such as documents.level=512 or workspace=s3://bucket/folder.",
+        "KEY=VALUE",
+    ),
 ]
 Workspace = Annotated[
     str | None,
     option(
-        "The workspace folder or bucket URL to use, instead of taking it from a recipe.",
+        "The workspace folder or bucket URL to use, instead of taking it from a recipe. You can "
+        "also write workspace=PATH.",
         "--workspace",
         "-w",
         metavar="PATH",

@@ -5,7 +5,7 @@ import os
 import re
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,32 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.built_in import RECIPE_SUFFIXES, is_recipe, recipe_path
 
 CHECKED_FILES = 200  # This many files of a folder are examined to guess its modality.
+
+
+def respell_workspace(parameters: Collection[str | None], words: Sequence[str]) -> list[str]:
+    """Return a command line that names the workspace as the command with these parameters does.
+
+    Users may write ``workspace=PATH``, ``--workspace PATH`` or ``-w PATH`` for any command.
+    """
+    if "workspace" in parameters:
+        return [f"--{word}" if word.startswith("workspace=") else word for word in words]
+    if "overrides" not in parameters:
+        return list(words)
+
+    others = []
+    overrides = []  # They come last, because some commands have an argument before them.
+    remaining = iter(words)
+    for word in remaining:
+        if word in ("--workspace", "-w"):
+            path = next(remaining, None)
+            if path is None:
+                raise ConfigError(f"{word} has no value: add the workspace's folder or URL")
+            overrides.append(f"workspace={path}")
+        elif word.startswith(("--workspace=", "workspace=")):
+            overrides.append(word.removeprefix("--"))
+        else:
+            others.append(word)
+    return others + overrides
 
 
 def default_recipe(
@@ -105,7 +131,7 @@ def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
         if len(recipes) != 1:
             raise ConfigError(f"{name} is not a recipe or a path: add -w with its workspace")
         [workspace] = recipes  # `locate.find_packs` also accepts a recipe as the workspace.
-    return locate.find_packs(name, workspace or ".")
+    return locate.find_packs(name, workspace)
 
 
 def reject_folder(name: str, values: Mapping[str, Any]) -> None:

@@ -315,7 +315,10 @@ def _check_dataset(recipe: Recipe, name: str) -> Listings:
     """Return the sources' file listings. Raises ConfigError if the dataset is outdated or empty."""
     listings, outdated = check(recipe, with_tokens=False)
     if outdated:
-        raise ConfigError(f"the dataset is not up to date: run `nextscale curate {name}` first")
+        raise ConfigError(
+            f"in {recipe.storage.root}, the dataset is not up to date: run `nextscale curate "
+            f"{name}` first"
+        )
     if not has_kept_samples(recipe):
         raise ConfigError(f"the dataset has no documents: see `nextscale stats {name}`")
     return listings

@@ -101,7 +101,7 @@ def run_query(
             return
         save_rows(result, output, format_)
     except duckdb.Error as error:
-        raise ConfigError(explain_query_error(error, query)) from None
+        raise ConfigError(explain_query_error(error, query, storage.root)) from None
 
 
 def save_rows(rows: duckdb.DuckDBPyRelation, output: str | None, format_: str) -> None:
@@ -159,16 +159,21 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
             file.write(f"{line}\n".encode())
 
 
-def explain_query_error(error: duckdb.Error, query: str) -> str:
+def explain_query_error(error: duckdb.Error, query: str, workspace: str) -> str:
     """Return DuckDB's error message, with advice on missing tables, files and quotes."""
     unknown = re.search(r'Referenced column "(.+?)" not found', str(error))
     if unknown and re.search(rf'(?i)(=|<>|\bI?LIKE|\bIN *\()\s*"?{re.escape(unknown[1])}\b', query):
         name = unknown[1]
         return f"the query has no column `{name}`: for a text, use single quotes, {literal(name)}"
 
+    missing = re.search(r"Table with name (.+?) does not exist", str(error))
+    if missing:
+        return (
+            f"the workspace {workspace} has no table `{missing[1]}`: the query `SHOW TABLES` lists "
+            "those that are computed, and workspace=PATH names another workspace"
+        )
+
     advice = ""
-    if "Table with name" in str(error):
-        advice = "\nTables that are not computed yet do not exist: see `nextscale status RECIPE`"
     if "Cannot access file" in str(error):
         advice = "\nAdd a file of yours with --table FILE, and write with -o"
     return f"{error}{advice}"

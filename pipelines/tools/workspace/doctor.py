@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
@@ -31,12 +31,12 @@ _REQUIREMENT = re.compile(r"([\w.-]+)(?:\[(.*)\])?[^;]*; extra == .(\w+).")
 
 
 def run_checks(
-    recipe: str | None = None, ray_address: str | None = None
+    recipe: str | None = None, ray_address: str | None = None, overrides: Sequence[str] = ()
 ) -> Iterator[tuple[str, bool, str]]:
     """Yield the name of each check, whether it has passed, and its result or the fix."""
     if recipe and not is_recipe(recipe):
         raise ConfigError(f"`{recipe}` is not a recipe: name a file such as images.yaml")
-    storage = Storage(workspace_path(recipe or "."))
+    storage = Storage(workspace_path(recipe or ".", overrides))
     checks: dict[str, Callable[[], str]] = {
         "extras": check_extras,
         "devices": check_devices,
@@ -47,7 +47,7 @@ def run_checks(
         "store": partial(check_store, storage),
     }
     if recipe:
-        checks["recipe"] = partial(check_recipe, recipe)
+        checks["recipe"] = partial(check_recipe, recipe, overrides)
     checks["cluster"] = partial(check_cluster, ray_address, storage)
 
     for name, check in checks.items():
@@ -203,14 +203,14 @@ def check_store(storage: Storage) -> str:
     return f"{result}. {warning}" if warning else result
 
 
-def check_recipe(name: str) -> str:
+def check_recipe(name: str, overrides: Sequence[str] = ()) -> str:
     """Check a recipe and its sources, and report how many of its tables are outdated."""
     # These modules need the extra `query`.
     from nextscale.pipelines.checks.small_images import describe_small_images
     from nextscale.pipelines.recipes.load import load_recipe
     from nextscale.pipelines.run import check
 
-    recipe = load_recipe(name)
+    recipe = load_recipe(name, overrides)
     listings, outdated = check(recipe, with_tokens=False)
     problem = describe_small_images(recipe, listings, outdated)
     if problem:

@@ -63,6 +63,7 @@ def create_recipe(
     path: str,
     output: str | Path | None = None,
     *,
+    workspace: str | None = None,
     offline: bool = False,
     captions: bool | None = None,
     crawl: bool | None = None,
@@ -75,6 +76,7 @@ def create_recipe(
         media: The modality: images, videos, texts, web, conversations or pairs.
         path: The data's folder, file or glob pattern. It may be a URL like ``s3://bucket/photos``.
         output: The file to write. The default is named after ``media``, such as ``images.yaml``.
+        workspace: The folder or URL for all results. The default is next to the recipe.
         offline: Whether to use small bundled models instead of SigLIP 2 and the tokenizer `latent`.
         captions: Whether a small local model writes missing captions. By default, it does for
             images if more than 5% but at most 1,000 are missing, and for up to 1,000 videos with
@@ -155,7 +157,7 @@ def create_recipe(
         notes += _warn_of_missing_extras(is_offline=offline)
 
     text = render_starter(modality, options)
-    text = _set_source(text, kind, path, output, default_name=media)
+    text = _set_source(text, kind, path, output, workspace, default_name=media)
     text = use_bundled_tokenizer(text) if offline else pin_models(text)
 
     if needs_downloads:
@@ -233,20 +235,24 @@ def _modality_by_plural(media: str, path: str) -> Modality:
     raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
 
 
-def _set_source(text: str, kind: str, path: str, output: Path, default_name: str) -> str:
+def _set_source(
+    text: str, kind: str, path: str, output: Path, workspace: str | None, default_name: str
+) -> str:
     """Set the dataset, the workspace and the source of a starter, and its name in the comments."""
     text = re.sub(r"(?m)^#.*", lambda comment: comment[0].replace("RECIPE", str(output)), text)
-    # The dataset is named after its file, because equal names would replace each other's tables.
+    # The dataset and its source are named after the file, because equal names in one workspace
+    # would replace each other's tables.
     dataset = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or default_name
     values = {
         "dataset": dataset,
-        "workspace": f"workspace/{dataset}",
+        "workspace": _path_from(output, workspace) if workspace else f"workspace/{dataset}",
         "sources.mine.kind": kind,
         "sources.mine.path": _path_from(output, path),
     }
     for place, value in values.items():
         text = set_value(text, place, to_yaml(value))
-    return remove_entries(text, "sources.mine.columns")  # The layout names the real columns.
+    text = remove_entries(text, "sources.mine.columns")  # The layout names the real columns.
+    return set_value(text, "sources.mine.name", to_yaml(dataset))
 
 
 def _add_source_settings(text: str, layout: Layout) -> str:

@@ -154,7 +154,8 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
         is_tokenizing = parse_table(table.table).kind in TOKENIZING
         command = "run --until tokenize" if is_tokenizing else "curate"
         if record is None:
-            raise ConfigError(f"{table.table} does not exist: run `nextscale {command}` first")
+            path = recipe.storage.path(table.table)
+            raise ConfigError(f"{path} does not exist: run `nextscale {command}` first")
         if comparison.has_new_parameters:
             raise ConfigError(
                 f"the parameters of {table.table} have changed, so that all of its rows would be "

@@ -69,9 +69,9 @@ def test_an_unknown_output_format_and_a_missing_folder_are_reported(tmp_path, ca
         assert message in capsys.readouterr().err
 
 
-def test_a_query_of_a_table_that_is_not_computed_yet_points_to_status(tmp_path, capsys):
+def test_a_query_of_a_missing_table_says_where_it_has_looked(tmp_path, capsys):
     assert main(["sql", "FROM results", "-w", str(tmp_path)]) == 2
-    assert "not computed yet do not exist: see `nextscale status" in capsys.readouterr().err
+    assert f"the workspace {tmp_path} has no table `results`" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("condition", ['status = "kept"', "status=kept", 'status IN ("kept")'])
