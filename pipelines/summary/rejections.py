@@ -1,7 +1,7 @@
 """The summary at the end of a run: how many samples were kept, and how to fix major losses."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from nextscale.infra.schema import PACK_LIMITS
@@ -13,6 +13,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answer_watch import suggest_fix
+from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.thresholds import thresholds
@@ -28,25 +29,21 @@ from nextscale.pipelines.summary.subset import Subset, open_subset
 
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
-MAX_REASONS = 5  # The summary names this many reasons for rejections.
+MAX_REASONS = 6  # The summary names this many reasons for losses, and sums up the others.
 _OTHER_LANGUAGES = (
     "  This limit suits English. In our test, it rejected 4 of 12 true texts in other languages: "
     "see docs/guides/crawls.md"
 )
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")
+_RETRY = "run `nextscale workspace retry`"
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
 _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
     "bad_json": "correct this line of the file",
     "bad_sidecar": "save captions as UTF-8, as plain text or as JSON with a `caption`",
     "bad_uri": "use names relative to `path` of the source, or `downloads` for URLs",
-    "missing": "check `path` or `image_folder` of the source and its mount, and run "
-    "`nextscale workspace retry`",
     "rejected_image": "the column `images` of the scores has the reason for each image",
-    "busy_host": "run `nextscale workspace retry` later",
     "balance": "change decide.balance",
-    "certificate": "install the package ca-certificates, and run `nextscale workspace retry`",
-    "connection": "check the network, and run `nextscale workspace retry`",
     "no_caption": "set `caption_column` of the source",
     "coordinates_cropped": "use a tokenizer with more aspect ratios, or a higher documents.level",
     "coordinates_lost": "set documents.coordinates, or turn off the cropping of these images",
@@ -59,14 +56,23 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "override": "undo these overrides in `nextscale explore`, or in the file of `overrides`",
-    "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",
-    "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
-    "`nextscale workspace retry`",
     "too_elongated": "raise documents.max_cropped, if the texts do not describe the edges",
     "too_few_frames": "lower frames.min_frames (a frame only counts if its objects have changed)",
     "too_small_for_level": "use larger images, or lower documents.level",
-    "unknown_host": "check the network, and run `nextscale workspace retry`",
 }
+# What to do before a retry can repair the rows with these types of errors.
+_BEFORE_RETRY = {
+    "busy_host": "wait for a while",
+    "certificate": "install the package ca-certificates",
+    "connection": "check the network",
+    "crashed": "check that the workers have enough memory",
+    "forbidden": "grant the right to read these files",
+    "missing": "check `path` or `image_folder` of the source and its mount",
+    "private_address": "set downloads.operator.allow_private",
+    "timeout": "if the server is slow, raise `timeout_s` or use fewer workers",
+    "unknown_host": "check the network",
+}
+_FIXES |= {type_: f"{action}, and {_RETRY}" for type_, action in _BEFORE_RETRY.items()}
 
 
 class _Loss(NamedTuple):
@@ -93,10 +99,11 @@ def has_kept_samples(recipe: Recipe) -> bool:
 
 
 def loss_lines(recipe: Recipe) -> list[str]:
-    """Return the lines that summarise a run: the number of kept samples, and the major losses.
+    """Return the lines that summarise a run: the kept samples, and the losses by size.
 
-    A reason is reported, with an example and a fix, if it affects more than half of all samples or
-    of the selected samples. If nothing was kept, at least the most frequent reason is reported.
+    Failures that a retry may repair are always named. A reason also gets an example and a fix if it
+    affects more than half of all samples or of the selected samples. If nothing was kept, at least
+    the most frequent reason does.
     """
     with open_subset(recipe.storage, recipe.dataset) as subset:
         return _loss_lines(recipe, subset)
@@ -115,10 +122,11 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     summary = f"{counts['kept']:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"no sample of {dataset} was kept" if is_empty else f"{dataset}: {summary}"]
     footage = sum_footage(recipe, subset)
-    reasons = _footage_lines(footage, subset) if footage else _rule_lines(recipe, steps)
+    reasons = _footage_lines(footage, subset) if footage else _reason_lines(recipe, steps)
     lines[0] = "\n  ".join([lines[0], *reasons, *_balance_lines(recipe, subset)])
     lines += _not_packed_lines(recipe, steps)
-    lines += _answer_lines(recipe, steps, subset)
+    lines += _retry_lines(recipe, steps)
+    lines += _answer_lines(recipe, subset)
     if "page_images" in recipe.media_columns:
         lines += _image_losses(recipe, subset)
     lines += _archive_losses(recipe)
@@ -204,18 +212,55 @@ def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:
     return sorted(losses, key=lambda loss: loss.num_lost, reverse=True)
 
 
-def _rule_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
-    """Yield the rules that reject the most samples, each with the change that would keep more."""
+def _reason_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
+    """Yield the largest losses of any kind, and the sum of the others. Rules get advice."""
     rules = {rule.name: rule for rule in (*recipe.decide.rules, *recipe.caption_rules)}
     _, num_seen = steps[0]
-    losses = [loss for loss in _list_losses(steps) if loss.reason in rules]
-    for loss in losses[:MAX_REASONS]:
-        line = f"rejected {loss.num_lost:,} ({loss.num_lost / num_seen:.1%}): {loss.reason}"
-        rule = rules[loss.reason]
-        changes = [] if "checks" in rule.expression else _looser_limits(rule)
+
+    def describe(count: int) -> str:
+        return f"{count:,} ({count / num_seen:.1%})"
+
+    losses = _list_losses(steps)
+    # A line for only one other reason may as well name it.
+    num_named = MAX_REASONS if len(losses) > MAX_REASONS + 1 else len(losses)
+    for loss in losses[:num_named]:
+        line = f"{loss.status} {describe(loss.num_lost)}: {loss.reason}"
+        rule = rules.get(loss.reason)
+        changes = _looser_limits(rule) if rule and "checks" not in rule.expression else []
         yield f"{line}. To keep more, {', or '.join(changes)}" if changes else line
-        if rule.name == USELESS_CAPTION_RULE and "caption_similarity" in rule.expression:
+        if rule and rule.name == USELESS_CAPTION_RULE and "caption_similarity" in rule.expression:
             yield _OTHER_LANGUAGES
+
+    others = losses[num_named:]
+    if others:
+        num_lost = sum(loss.num_lost for loss in others)
+        yield f"lost {describe(num_lost)} for {len(others)} other reasons: see `nextscale stats`"
+
+
+def _retry_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
+    """Yield a line for each kind of failure that a retry may repair, however rare it is."""
+    for loss in _list_losses(steps):
+        action = _before_retry(loss)
+        if action:
+            yield (
+                f"{loss.num_lost:,} samples of {recipe.dataset} have failed ({loss.reason}): "
+                f"{action}, and {_RETRY}"
+            )
+
+
+def may_retry(steps: Iterable[tuple[str, int]]) -> bool:
+    """Return whether a funnel has failures that a retry may repair."""
+    return any(map(_before_retry, _list_losses(list(steps))))
+
+
+def _before_retry(loss: _Loss) -> str:
+    """Return what to do before a retry, or "" if a retry cannot repair the loss."""
+    stage, _, type_ = loss.reason.partition(":")
+    if loss.status != "failed":
+        return ""
+    if stage in ("caption", "judge", "generate") and type_.startswith(_REQUEST_ERRORS):
+        return suggest_fix(type_)
+    return _BEFORE_RETRY.get(type_, "wait for a while" if is_transient(type_) else "")
 
 
 def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
@@ -290,19 +335,10 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
         )
 
 
-def _answer_lines(recipe: Recipe, steps: list[tuple[str, int]], subset: Subset) -> Iterator[str]:
-    """Yield a note for each reason why requests have failed, or generated texts are unusable."""
+def _answer_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
+    """Yield a note for each reason why generated texts are unusable."""
     if not any(map(asks_model, recipe.endpoints)):
         return
-    for loss in _list_losses(steps):
-        stage, _, type_ = loss.reason.partition(":")
-        is_request = type_.startswith(_REQUEST_ERRORS) and stage in ("caption", "judge")
-        if loss.status == "failed" and is_request:
-            yield (
-                f"{loss.num_lost:,} samples of {recipe.dataset} have no usable answer "
-                f"({loss.reason}): {suggest_fix(type_)}, and run `nextscale workspace retry`"
-            )
-
     captions = load_record(subset.storage, Tables.CAPTIONS.of(recipe.dataset))
     if captions is None or not captions.parts:
         return

@@ -3,6 +3,7 @@
 import json
 import os
 import pkgutil
+import shlex
 import time
 from typing import Annotated, Literal
 
@@ -262,6 +263,7 @@ def run(
 ) -> int:
     """Run all steps of a recipe: curate, tokenize, pack and train."""
     from nextscale.pipelines.run import run
+    from nextscale.pipelines.summary.rejections import may_retry
     from nextscale.pipelines.tools.reports.job_graph import describe_limit
 
     dataset = load(recipe, overrides)
@@ -273,6 +275,9 @@ def run(
     limit = describe_limit(dataset.storage, result.tables, started_unix_s)
     if limit:
         print(limit)
+    if may_retry(result.funnel.items()):
+        retry = shlex.join([recipe, *(overrides or ())])
+        print(f"To compute the failed samples again: nextscale workspace retry {retry}")
     print(f"The tables are in {result.workspace}")
     if result.packs:
         print(f"The packs are in {result.packs}: read them with nextscale.open_packs")

@@ -14,7 +14,9 @@ from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate, log_kept_samples
 from nextscale.pipelines.summary.rejections import loss_lines
+from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
+from tests.pipelines.small_tables import save_png, write_table
 
 
 def keep(condition: str) -> Decide:
@@ -109,3 +111,34 @@ def test_a_run_that_keeps_no_sample_fails_unless_this_is_allowed(
     assert exit_status(recipe, allow_empty=False) == NOTHING_KEPT
     assert exit_status(recipe, allow_empty=True) == 0
     assert "\nno sample of mixed was kept\n" in capsys.readouterr().err
+
+
+def test_the_losses_add_up_and_a_rare_failure_is_named_with_its_command(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    # Rule k rejects k + 2 images. One file is missing, and resampling drops 12 of the other 20.
+    groups = [group for group in range(7) for _ in range(group + 2)] + [9] * 20
+    rows = [{"image": save_png(n), "caption": "A pattern.", "g": g} for n, g in enumerate(groups)]
+    write_table("a.parquet", [*rows, {"image": "none.png", "caption": "A pattern.", "g": 9}])
+    rules = [{"name": f"rule{k}", "keep": f"(metadata->>'g') <> '{k}'"} for k in range(7)]
+    recipe = {
+        "dataset": "d",
+        "workspace": "workspace",
+        "sources": [{"name": "s", "kind": "parquet", "path": "data/a.parquet"}],
+        "scores": [{"name": "hashes", "operators": ["md5"]}],
+        "decide": {"rules": rules, "balance": {"by": "metadata->>'g'", "cap": 8}},
+        "documents": {"level": 64},
+    }
+    Path("d.yaml").write_text(json.dumps(recipe))
+    assert main(["curate", "d.yaml", "workspace=other"]) == 0
+
+    output, summary = capsys.readouterr()
+    assert "d: 8 of 56 samples kept" in summary
+    losses = re.findall(r"(?m)^  (?:rejected|failed|lost) (\d+) \(.*?%\):? (\w+)", summary)
+    assert losses[:2] == [("12", "balance"), ("8", "rule6")]
+    assert losses[-1] == ("6", "for")
+    assert sum(int(count) for count, _ in losses) == 56 - 8
+    assert re.search(r"1 samples of d have failed \(\w+:missing\).*workspace retry", summary)
+    assert "nextscale workspace retry d.yaml workspace=other" in output
