@@ -216,6 +216,9 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     is_photo = component == 0
     # A photo without its caption starts at segment 1.
     assert metadata["dropped_captions"] == (first_segment[is_photo] == 1).sum()
+    with catalog.connect(workspace, query="pack_plan") as con:
+        in_view = con.execute("SELECT count(*) FROM pack_plan WHERE without_text").fetchall()
+    assert in_view == [(metadata["dropped_captions"],)]
     # Each caption is dropped at random, with the probability `drop_captions` of 0.5.
     assert 0.4 < metadata["dropped_captions"] / is_photo.sum() < 0.6
     assert metadata["cut"] > 0
