@@ -114,7 +114,10 @@ def run(
         if not yes:
             protect_results(recipe.storage, plan.outdated)
 
-        with open_run(recipe, name, ray_address, num_cpus) as confirm_lease:
+        planned = [comparison.table.table for comparison in plan.outdated]
+        if planned and "pack" in steps:
+            planned.append(Tables.PACKS.of(recipe.tokens_name))
+        with open_run(recipe, name, ray_address, num_cpus, planned) as confirm_lease:
             # Wait until the workers fit into the cluster, and prepare their models.
             require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
             tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name)
@@ -221,7 +224,11 @@ def open_session(
 
 @contextmanager
 def open_run(
-    recipe: Recipe, name: str, ray_address: str | None, num_cpus: int | None
+    recipe: Recipe,
+    name: str,
+    ray_address: str | None,
+    num_cpus: int | None,
+    planned: Sequence[str] = (),
 ) -> Iterator[Callable[[], None]]:
     """Run the block with a workspace lease and a session, and then update the SQL views.
 
@@ -233,13 +240,14 @@ def open_run(
             used.
         ray_address: The Ray cluster to join, or None to work on this machine.
         num_cpus: The number of CPUs to use on this machine, or None for all.
+        planned: The tables that the block may compute.
 
     Yields:
         A function that raises LeaseLostError if this process has lost the lease.
     """
     storage = recipe.storage
     with (
-        leases.use_workspace(storage) as confirm_lease,
+        leases.use_workspace(storage, planned) as confirm_lease,
         charge_to(Account(name or recipe.dataset, recipe.dataset, recipe.prices)),
     ):
         # This check follows the lease, because taking the lease waits for a running takedown.

@@ -19,7 +19,7 @@ import socket
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -70,6 +70,7 @@ class Lease:
     progress: str = ""  # The owner's progress line, for `nextscale status`.
     namespace: str = ""  # The namespace in which ``pid`` is valid (see `pid_namespace`).
     run: str = ""  # The path of the lease that the owner holds for its whole run.
+    planned: str = ""  # The tables that a run may compute, separated by spaces.
 
     def __str__(self) -> str:
         started = time.strftime("%H:%M on %Y-%m-%d", time.localtime(self.started_unix_s))
@@ -108,6 +109,7 @@ def hold(
     row_spec: str,
     wait: Callable[[Lease], None],
     progress: Callable[[], str] = str,
+    planned: Iterable[str] = (),
 ) -> Iterator[Callable[[], None]]:
     """Lock a table during the ``with`` block, and wait if another process holds its lease.
 
@@ -117,6 +119,7 @@ def hold(
         row_spec: The hash of the table's operators and parameters. Each value has its own lease.
         wait: Called with the current owner's lease when this process has to wait for it.
         progress: Returns a progress line, which is stored in the lease at each heartbeat.
+        planned: The tables that the owner may compute, which `nextscale status` calls queued.
 
     Yields:
         A function that raises LeaseLostError if this process has lost the lease, because it
@@ -136,6 +139,7 @@ def hold(
         token=uuid.uuid4().hex,
         namespace=pid_namespace(),
         run=run_leases[-1] if run_leases else "",
+        planned=" ".join(planned),
     )
     confirm = partial(_confirm, storage, path, lease.token)
     is_released = threading.Event()
@@ -216,7 +220,9 @@ def require_exclusive_create(storage: Storage, path: str, content: bytes) -> Non
 
 
 @contextmanager
-def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callable[[], None]]:
+def _hold_fenced(
+    storage: Storage, table: str, row_spec: str, planned: Iterable[str] = ()
+) -> Iterator[Callable[[], None]]:
     """Hold a lease without which this process and its workers cannot change the workspace.
 
     The arguments and the yielded function are as in `hold`. The fence makes writes raise
@@ -224,22 +230,22 @@ def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callab
     """
     check_lease_support(storage)
     check_workspace_format(storage)
-    with hold(storage, table, row_spec, _report_removal) as confirm:
+    with hold(storage, table, row_spec, _report_removal, planned=planned) as confirm:
         write_fence = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
         with fence.fenced([write_fence]):
             yield confirm
 
 
 @contextmanager
-def use_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
+def use_workspace(storage: Storage, planned: Iterable[str] = ()) -> Iterator[Callable[[], None]]:
     """Prevent other processes from deleting files of the workspace during the ``with`` block.
 
     If a deletion is in progress, wait until it ends. Like `hold`, this yields a function that
-    raises LeaseLostError if the lease was lost.
+    raises LeaseLostError if the lease was lost, and announces the ``planned`` tables.
     """
     # A run and a deletion each write their own lease before they look for the other's. If they
     # start at the same time, at least one of them therefore sees the other.
-    with _hold_fenced(storage, RUN, uuid.uuid4().hex) as confirm:
+    with _hold_fenced(storage, RUN, uuid.uuid4().hex, planned) as confirm:
         removal_path = _path(REMOVAL, "")
         while abandoned := _wait_for_owner(storage, removal_path, _report_removal):
             _take_over(storage, removal_path, abandoned)

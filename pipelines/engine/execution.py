@@ -144,6 +144,7 @@ def run_phase(
         "pool": _resize_for_ray(job, sized).resources,
         "session": describe_session(),
         "limited_by": limited_by,
+        "followers": [follower.phase.table for follower in phase.followers],
         **costs.to_dict(retry),
     }
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
@@ -302,7 +303,6 @@ def _run_with_progress(
     unit = "files" if "num_files" in job.phase.metadata else "rows"
     progress = UnitProgress(table, queue.count_waiting_rows(), unit)
     failure_limit = FailureLimit(table, job.phase.pool.max_failed)
-    num_failed = 0
     num_left_out = 0  # These rows are valid, but were rejected for their content or repeat a key.
     has_warned = False
 
@@ -324,15 +324,15 @@ def _run_with_progress(
                 progress.note = f"  {busy_fractions(costs.amounts, sized.resources)}"
             elif job.followers:  # The line has the name of the first table, which may be cheap.
                 progress.note = f"  {slowest_step(costs)}"
+            progress.num_failed += len(summary["errors"])
             progress.advance(summary["number"], summary["num_rows"])
 
-            num_failed += len(summary["errors"])
             num_left_out += summary["num_failed"] - len(summary["errors"])
             failure_limit.add(summary)
             if jobs[summary["source"]] is job:
                 yield summary
 
-    failures = f"{num_failed:,} failed" if num_failed else ""
+    failures = f"{progress.num_failed:,} failed" if progress.num_failed else ""
     left_out = f"{num_left_out:,} left out" if num_left_out else ""
     advice = advise(costs.amounts, sized.resources)
     progress.close(", ".join(note for note in (failures, left_out, advice) if note))

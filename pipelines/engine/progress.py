@@ -30,6 +30,7 @@ class Progress:
     started_s: float = field(default_factory=time.monotonic)
     printed_s: float = field(default_factory=time.monotonic)
     interval_s: float = 2.0
+    num_failed: int = 0
     note: str = ""  # This text is appended to each line.
 
     def add(self, count: int) -> None:
@@ -47,15 +48,17 @@ class Progress:
         if now - self.printed_s >= MAX_SILENCE_S:
             self.printed_s = now
             logger.info(f"{self.line(now)}  (running for {clock(now - self.started_s)})")
+            _latest[0] = self.line(now).strip()
 
     def line(self, now: float) -> str:
-        """Format the count, the rate and the remaining time. ``now`` is from `time.monotonic`."""
+        """Format the count, rate, remaining time and failures. ``now`` is from `time.monotonic`."""
         count = f"  {self.label:<28} {self.done:,}/{self.total:,} {self.unit}"
+        notes = f"  {self.num_failed:,} failed{self.note}" if self.num_failed else self.note
         rate = self.measure_rate(now)
         if not rate:
-            return f"{count}{self.note}"
+            return f"{count}{notes}"
         left = (self.total - self.done) / rate
-        return f"{count}  {per_second(rate)} {self.unit}/s  {clock(left)} left{self.note}"
+        return f"{count}  {per_second(rate)} {self.unit}/s  {clock(left)} left{notes}"
 
     def measure_rate(self, now: float) -> float:
         """Return the items per second, or 0 if the rate is not known yet."""

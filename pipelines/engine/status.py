@@ -18,7 +18,7 @@ class State(NamedTuple):
     """A line of `nextscale status`."""
 
     table: str
-    state: Literal["done", "partial", "stale", "missing", "waiting", "running"]
+    state: Literal["done", "partial", "stale", "missing", "waiting", "queued", "running"]
     reason: str
     inputs: tuple[str, ...] = ()  # The tables that it is computed from, if they are known.
 

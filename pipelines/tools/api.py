@@ -115,7 +115,7 @@ def init(
             media,
             os.fspath(path),
             output,
-            workspace=workspace and os.fspath(workspace),
+            workspace=os.fspath(workspace) if workspace else None,
             offline=offline,
             captions=captions,
             crawl=crawl,

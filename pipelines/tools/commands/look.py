@@ -21,6 +21,7 @@ from nextscale.pipelines.tools.commands.options import (
 )
 
 COMPARE_TOKENIZERS = "nextscale.lab.evaluate.compare_tokenizers:compare_tokenizers"
+CLEAR_SCREEN = "\x1b[H\x1b[2J"  # These terminal controls are from ECMA-48.
 
 RowFormat = Literal["table", "csv", "json", "markdown", "parquet"]
 Exact = Annotated[
@@ -262,21 +263,23 @@ def status(
     watch: Annotated[
         bool,
         option(
-            "Follow the progress of an active run, even if it is on another machine.", "--watch"
+            "Draw the job again every 10 seconds, with the rate, failures and remaining time of "
+            "its running table. The run may be on another machine.",
+            "--watch",
         ),
     ] = False,
 ) -> None:
     """Draw the job, with each table's state, rows and time."""
     with without_garbage_collection():  # Imports take most of this command's time.
-        from nextscale.infra.tables.leases import list_leases
-        from nextscale.pipelines.tools.workspace.status import activity_lines, graph_lines, status
+        from nextscale.pipelines.tools.workspace.status import snapshots
 
         dataset = load(recipe, overrides)
-    print_lines(activity_lines(dataset.storage, watch))
-    states = status(dataset)
-    print_lines(graph_lines(dataset.storage, states))
-    unfinished = [state.table for state in states if state.state != "done"]
-    if unfinished and list_leases(dataset.storage):  # A run may also be between two tables.
+    for snapshot in snapshots(dataset, watch):
+        if watch:
+            print(CLEAR_SCREEN if sys.stdout.isatty() else "")
+        print_lines(snapshot.lines)
+    unfinished = [state.table for state in snapshot.states if state.state != "done"]
+    if unfinished and snapshot.is_running:  # A run may also be between two tables.
         print_next("status", recipe, "--watch", overrides=overrides)
         return
 

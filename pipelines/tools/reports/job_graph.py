@@ -99,6 +99,29 @@ def latest_runs(storage: Storage, tables: Iterable[str]) -> dict[str, Run]:
     return {run["table"]: run for run in runs if run["table"] in wanted}
 
 
+def divide_passes(runs: Mapping[str, Run]) -> dict[str, Run]:
+    """Divide the duration of each shared pass among its score groups, by their operators' time.
+
+    The first group's run contains the whole pass, and the later ones only collect their results.
+    """
+    divided = {table: dict(run) for table, run in runs.items()}
+    for table, run in runs.items():
+        followers = [
+            name
+            for name in run.get("followers", ())
+            if name in runs and runs[name]["started_unix_s"] > run["started_unix_s"]
+        ]
+        busy_s = {
+            name: sum(times["busy_s"] for times in runs[name].get("operator_times", ()))
+            for name in (table, *followers)
+        }
+        for name in followers:
+            moved_s = run["duration_s"] * busy_s[name] / (sum(busy_s.values()) or 1)
+            divided[name]["duration_s"] += moved_s
+            divided[table]["duration_s"] -= moved_s
+    return divided
+
+
 def describe_time(run: Run) -> str:
     """Return the duration of a run, and the CPU and GPU time of its workers."""
     times = [clock(run["duration_s"])]
@@ -139,7 +162,7 @@ def stored_nodes(recipe: Recipe) -> list[Node]:
         if record is not None:
             tables |= {table, *record.inputs}
 
-    runs = latest_runs(recipe.storage, tables)
+    runs = divide_passes(latest_runs(recipe.storage, tables))
     sorter: TopologicalSorter[str] = TopologicalSorter()
     for table, run in runs.items():
         sorter.add(table, *(name for name in run["inputs"] if name in runs and name != table))

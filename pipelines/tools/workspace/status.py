@@ -2,8 +2,9 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
@@ -18,38 +19,76 @@ from nextscale.pipelines.run import compare_recipe
 from nextscale.pipelines.stages.pack.held_out import held_out_table, is_empty, validation_packs
 from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.train.train import train_state
-from nextscale.pipelines.tools.reports.job_graph import describe_time, draw_lanes, latest_runs
+from nextscale.pipelines.tools.reports.job_graph import (
+    describe_time,
+    divide_passes,
+    draw_lanes,
+    latest_runs,
+)
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 
 MAX_SILENT_POLLS = 3  # A lease that stays unchanged for more polls is reported as silent.
 
 
-def activity_lines(storage: Storage, watch: bool = False) -> Iterator[str]:
-    """Yield a progress line per running table. With ``watch``, repeat until all runs have ended.
+class Snapshot(NamedTuple):
+    """What `nextscale status` shows at one time."""
 
-    The progress comes from *leases*: lock files that a run holds and regularly rewrites. A last
-    line warns if a takedown is unfinished.
+    lines: list[str]
+    states: list[State]
+    is_running: bool  # Whether any process holds a lease in the workspace.
+
+
+def snapshots(recipe: Recipe, watch: bool = False) -> Iterator[Snapshot]:
+    """Yield the active runs and the job's graph. With ``watch``, repeat until all runs have ended.
+
+    The progress comes from *leases*: lock files that a run holds and regularly rewrites.
     """
+    storage = recipe.storage
     times_seen: Counter[Lease] = Counter()  # A live owner changes its lease at every heartbeat.
+    held_before = None
     while True:
         leases = list_leases(storage)
-        if not leases:
-            break
+        times_seen.update(leases)
+        held = {lease.table for lease in leases}
+        if held != held_before:  # `status` lists all sources, which may take minutes.
+            stored_states = status(recipe)
+            held_before = held
 
-        # The lease of the whole run has no progress, so it is only shown between two tables.
-        table_leases = [lease for lease in leases if lease.table != RUN]
-        for lease in table_leases or leases:
-            times_seen[lease] += 1
-            silence = ""
-            if times_seen[lease] > MAX_SILENT_POLLS:
-                silence = f" (silent for {times_seen[lease] * BEAT_S:.0f} s)"
-            yield f"running  {lease.table:<28} by {lease}{silence}. {lease.progress}".rstrip()
-        if not watch:
-            break
+        states = [_with_activity(state, leases) for state in stored_states]
+        lines = [*_owner_lines(leases, times_seen, states), *graph_lines(storage, states)]
+        if storage.exists(forgotten.PENDING):
+            lines.insert(0, forgotten.UNFINISHED)
+        yield Snapshot(lines, states, is_running=bool(leases))
+        if not (watch and leases):
+            return
         time.sleep(BEAT_S)
 
-    if storage.exists(forgotten.PENDING):
-        yield forgotten.UNFINISHED
+
+def _with_activity(state: State, leases: Sequence[Lease]) -> State:
+    """Add the progress of a running table, or mark one that a run will compute as queued."""
+    for lease in leases:
+        if lease.table == state.table and lease.progress:
+            progress = lease.progress.removeprefix(state.table).strip()
+            return state._replace(state="running", reason=progress)
+    is_planned = any(state.table in lease.planned.split() for lease in leases)
+    if is_planned and state.state not in ("done", "running"):
+        return state._replace(state="queued", reason="")
+    return state
+
+
+def _owner_lines(
+    leases: Sequence[Lease], times_seen: Mapping[Lease, int], states: Sequence[State]
+) -> Iterator[str]:
+    """Yield who holds each lease, with the progress of the tables that are not in the graph."""
+    in_graph = {state.table for state in states}
+    # The lease of the whole run has no progress, so it is only shown between two tables.
+    table_leases = [lease for lease in leases if lease.table != RUN]
+    for lease in table_leases or leases:
+        silence = ""
+        if times_seen[lease] > MAX_SILENT_POLLS:
+            silence = f" (silent for {times_seen[lease] * BEAT_S:.0f} s)"
+        progress = "" if lease.table in in_graph else lease.progress
+        yield f"running  {lease.table:<28} by {lease}{silence}. {progress}".rstrip()
 
 
 def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
@@ -62,7 +101,8 @@ def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
             inputs[state.table] = (earlier.table,)
 
     lanes = dict(zip(inputs, draw_lanes(inputs), strict=True))
-    runs = latest_runs(storage, [state.table for state in states if state.state == "done"])
+    done = [state.table for state in states if state.state == "done"]
+    runs = divide_passes(latest_runs(storage, done))
     previous_stage = ""
     for state in states:
         table = state.table
@@ -70,7 +110,8 @@ def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
         label = "" if stage == previous_stage else stage
         previous_stage = stage
         duration = f"  ({describe_time(runs[table])})" if table in runs else ""
-        yield f"{label:<20} {lanes[table]}{state.state:<8} {table:<28} {state.reason}{duration}"
+        line = f"{label:<20} {lanes[table]}{state.state:<8} {table:<28} {state.reason}{duration}"
+        yield line.rstrip()
 
 
 def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[State]:

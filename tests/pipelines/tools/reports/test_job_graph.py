@@ -10,7 +10,8 @@ import pytest
 
 import nextscale
 from nextscale.infra.tables import leases
-from nextscale.pipelines.tools.reports.job_graph import draw_lanes
+from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.tools.reports.job_graph import divide_passes, draw_lanes, latest_runs
 from tests.pipelines.projects import HASHES, command, save_image, save_recipe, select
 
 BURNT_S = 0.2
@@ -80,3 +81,32 @@ def test_score_groups_that_share_a_pass_are_running_together(recipe):
     with leases.hold(storage, "scores/photos/hashes", "key", lambda _: None, lambda: ""):
         output = command("status", recipe)
     assert re.search(r"running +scores/photos/slow +in one pass with scores/photos/hashes", output)
+
+
+def test_status_shows_the_progress_and_only_queues_what_the_run_will_compute(recipe, monkeypatch):
+    monkeypatch.setattr(leases, "BEAT_S", 0.01)
+    storage = nextscale.load_recipe(recipe).storage
+    progress = Progress("samples/photos", total=10, done=5, num_failed=2)
+    with (
+        leases.use_workspace(storage, ["samples/photos", "scores/photos/hashes"]),
+        leases.hold(
+            storage, "samples/photos", "key", print, lambda: progress.line(time.monotonic()).strip()
+        ),
+    ):
+        while not any(lease.progress for lease in leases.list_leases(storage)):
+            time.sleep(0.01)
+        output = command("status", recipe)
+    assert re.search(r"● running +samples/photos +5/10 rows .* rows/s .* left  2 failed", output)
+    assert re.search(r"queued +scores/photos/hashes\n", output)
+    assert re.search(r"missing +decisions/", output)
+
+
+def test_the_time_of_a_shared_pass_goes_to_the_group_that_has_used_it(recipe):
+    command("curate", recipe)
+    storage = nextscale.load_recipe(recipe).storage
+    stored = latest_runs(storage, ["scores/photos/hashes", "scores/photos/slow"])
+    assert stored["scores/photos/hashes"]["followers"] == ["scores/photos/slow"]
+
+    for run, duration_s, busy_s in zip(stored.values(), (100, 1), (5, 45), strict=True):
+        run |= {"duration_s": duration_s, "operator_times": [{"busy_s": busy_s}]}
+    assert [run["duration_s"] for run in divide_passes(stored).values()] == [10, 91]
