@@ -53,7 +53,7 @@ decide:
     - {name: small, keep: "least(width, height) >= 256"}
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: rare, keep: "clarity < 0.99998"}
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: aesthetic, keep: "aesthetic > 3.9"}
 captions:
   operator: {engine: given}

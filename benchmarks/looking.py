@@ -90,7 +90,9 @@ def measure_decisions(storage: Storage, table: Table) -> TableRecord:
         with measure("decisions with `top` and `balance`"):
             materialize(storage, replace(table, dataset="best", config=config))
         with measure("decisions without duplicates"):
-            config = decide.Decide(rules=tuple(r for r in table.config.rules if r.name != "copy"))
+            config = decide.Decide(
+                rules=tuple(r for r in table.config.rules if r.name != "duplicate")
+            )
             materialize(storage, replace(table, dataset="plain", config=config))
     with measure(table.stage):
         return materialize(storage, table)

@@ -17,7 +17,7 @@ recipe = nextscale.ImageRecipe(
     duplicates=nextscale.Duplicates(),
     decide=nextscale.Decide(
         rules=(
-            nextscale.Rule(name="copy", keep="NOT (exact_duplicate OR perceptual_duplicate)"),
+            nextscale.Rule(name="duplicate", keep="NOT (exact_duplicate OR perceptual_duplicate)"),
             nextscale.Rule(name="aesthetic", top=0.75, by="aesthetic"),
         )
     ),

@@ -321,7 +321,7 @@ TRAININGS = make_schema(
         "count",
         "The number of distinct documents, not counting documents from `mix`.",
     ),
-    column("num_tokens", pa.int64(), "positions", "The number of tokens in the run's packs."),
+    column("num_tokens", pa.int64(), "tokens", "The number of tokens in the run's packs."),
     column("epochs", pa.float64(), "", "How often the packs repeat the variant's documents."),
     column(
         "model", pa.string(), "", "The folder of the exported model. Null if training diverged."
@@ -395,8 +395,8 @@ DUPLICATES = make_schema(
 
 INHERITED_CAPTIONS = make_schema(
     column("sample_id", pa.string(), "", "The id of a kept image without a caption of its own."),
-    column("caption", pa.string(), "", "The caption that it gets from a copy."),
-    column("inherited_from", pa.string(), "", "The id of that copy."),
+    column("caption", pa.string(), "", "The caption that it gets from a duplicate."),
+    column("inherited_from", pa.string(), "", "The id of that duplicate."),
 )
 
 TEXTS = make_schema(
@@ -442,7 +442,7 @@ FRAMES = make_schema(
         "The analysed frames, in time order. `class` is static, camera, object or cut, and "
         "`evidence` explains why. `rank` orders the qualifying frames by importance. `flow` "
         "contains 8 x 8 vectors (x, y) in pixels per second. Only kept frames have an "
-        "`image`, which is encoded at the level's size.",
+        "`image`, which is encoded at the resolution's size.",
     ),
 )
 
@@ -516,14 +516,14 @@ FILTERS = make_schema(
         "copies",
         pa.int32(),
         "",
-        "A group number that the sample shares with its copies, so that they are in the same "
+        "A group number that the sample shares with its duplicates, so that they are in the same "
         "cross-validation fold.",
     ),
     column(
         "score",
         pa.float32(),
         "0..1",
-        "The prediction of a head that was fitted without the sample and its copies.",
+        "The prediction of a head that was fitted without the sample and its duplicates.",
     ),
 )
 
@@ -567,7 +567,7 @@ DOCUMENTS = make_schema(
         "segments",
         pa.list_(DOCUMENT_SEGMENT),
         "",
-        "The text and image segments, in order. Images are encoded at the highest level's "
+        "The text and image segments, in order. Images are encoded at the highest resolution's "
         "size. `role` is target or condition for an image, system, user or assistant for a "
         "message, and otherwise null. `cropped` is the fraction of the original image that "
         "was cropped away, and null for text. With several captions, `choices` contains all "
@@ -621,12 +621,12 @@ TOKENS = make_schema(
         "codes changed. With several captions, `choices` contains the ids and weight of each, "
         "while `text_ids` and the document's counts refer to the longest caption.",
     ),
-    column("num_tokens", pa.int32(), "positions", "The length T of the document's sequence."),
+    column("num_tokens", pa.int32(), "tokens", "The length T of the document's sequence."),
     column(
         "num_loss",
         pa.int32(),
-        "positions",
-        "The number of positions that have a prediction target.",
+        "tokens",
+        "The number of tokens that have a prediction target.",
     ),
     column(
         "num_pairs",

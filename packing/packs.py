@@ -223,7 +223,7 @@ class Packs:
         return (
             f"Packs in {self.storage.root}\n"
             f"  {len(self):,} packs, {num_documents:,} documents, {num_tokens:,} tokens\n"
-            f"  level {metadata.level}, up to {metadata.token_cap:,} tokens per pack, "
+            f"  resolution {metadata.level}, up to {metadata.token_cap:,} tokens per pack, "
             f"tokenizer {metadata.tokenizer_id}"
         )
 

@@ -31,11 +31,11 @@ _COLUMNS = [
         "Whether the prompt is dropped in epoch 0, for classifier-free guidance. The plan's files "
         "only mark edits, and express other dropped prompts by `first_segment`.",
     ),
-    column("num_tokens", pa.int64(), "positions", "Total length of the packed segments."),
-    column("num_loss", pa.int64(), "positions", "Number of positions with a target."),
+    column("num_tokens", pa.int64(), "tokens", "Total length of the packed segments."),
+    column("num_loss", pa.int64(), "tokens", "Number of tokens with a target."),
     column("num_pairs", pa.int64(), "count", "Number of attended query-key pairs."),
-    column("num_cells", pa.int64(), "positions", "Number of positions that are image cells."),
-    column("num_code_targets", pa.int64(), "positions", "Number of targets that are image codes."),
+    column("num_cells", pa.int64(), "tokens", "Number of tokens that are image cells."),
+    column("num_code_targets", pa.int64(), "tokens", "Number of targets that are image codes."),
     column("cost", pa.float64(), "FLOP or s", "Cost of the packed segments, by the cost model."),
     column(
         "reason",

@@ -45,7 +45,7 @@ scores:                            # Each group has its own table. Adding one re
   #       columns: {nsfw: [medium, high]}
 
 # Among duplicates, the most detailed image that passes the other rules stays.
-duplicates: {cropped: {}}          # Also finds exact and perceptual copies.
+duplicates: {cropped: {}}          # Also finds exact and perceptual duplicates.
 
 decide:
   rules:                           # Rules apply in order. A new threshold reuses the scores.
@@ -57,13 +57,13 @@ decide:
     - {name: blurred, keep: "clarity > 0.3"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: shaken, keep: "camera_shake - clarity < 0.18 OR image_type != 'photo'"}
-    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The thresholds suit SigLIP 2.
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: collage, keep: "collage < 0.3 OR image_type != 'photo'"}
     - {name: signature, keep: "signature < 0.7 OR image_type != 'photo'"}  # Includes date stamps.
     - {name: frame, keep: "border_fraction < 0.02 OR image_type != 'photo'"}
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
-    - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored copies.
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored duplicates.
     # - {name: similar, keep: "NOT semantic_duplicate"}  # SemDeDup. Add `semantic: {}` above.
     # - {name: reused, keep: "perceptual_group_captions < 20"}  # Rejects "image removed".
     - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}

@@ -53,7 +53,7 @@ scores:
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-duplicates:                        # Among copies, the best clip that passes the other rules stays.
+duplicates:                        # Of each group, the best clip that passes the rules stays.
   exact: false                     # `perceptual` also finds the clips of equal files.
   perceptual: {radius: 8}
   prefer: [width * height, "if(caption <> '', 1, 0)", file_bytes]
@@ -71,9 +71,9 @@ decide:
     - {name: score_box, keep: "score_box < 0.8"}       # Rejects the scores of sports broadcasts.
     - {name: subtitles, keep: "subtitles < 0.8"}       # Also rejects titles and time stamps.
     - {name: logo, keep: "logo < 0.17"}
-    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The thresholds suit SigLIP 2.
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
-    - {name: copy, keep: "NOT perceptual_duplicate"}
+    - {name: duplicate, keep: "NOT perceptual_duplicate"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: clarity, top: 0.5, by: clarity}           # Our scores have other scales, so these are
     - {name: aesthetic, top: 0.6, by: aesthetic}       # the fractions that the paper keeps.

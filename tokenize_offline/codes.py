@@ -240,7 +240,8 @@ def read_stored(data: bytes, schedules: Schedules, level: int) -> tuple[Schedule
     if height < new_height or width < new_width:
         raise DecodeError(
             "too_small_for_level",
-            f"{width}x{height} of level {stored_level} is smaller than {new_width}x{new_height}",
+            f"{width}x{height} of resolution {stored_level} is smaller than "
+            f"{new_width}x{new_height}",
         )
 
     factor = height // new_height

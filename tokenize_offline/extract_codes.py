@@ -124,8 +124,8 @@ class ExtractCodes:
     # Precision of the image encoder. `auto` uses bf16 on a GPU and fp32 on a CPU. The quantizer
     # always uses fp32.
     precision: Literal["auto", "fp32", "bf16"] = "auto"
-    # Images per forward pass. If null, a CPU uses 1. A GPU then uses 8 up to level 256, 2 at level
-    # 512, and 1 at level 1024.
+    # Images per forward pass. If null, a CPU uses 1. A GPU then uses 8 up to resolution 256, 2 at
+    # resolution 512, and 1 at resolution 1024.
     batch_rows: int | None = None
     device: str = "auto"  # Device of the encoder: cpu, cuda, cuda:N, or auto to prefer a GPU.
 

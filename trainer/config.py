@@ -117,7 +117,7 @@ class LoopConfig:
     gradient_clip: float = 1.0  # Maximum global norm of the gradient.
     # How strongly the loss favours an image's coarse scales. The weight of a code is proportional
     # to its grid's area to the power of -scale_alpha (paper, equation 2). 0 weights all codes
-    # equally. The paper uses 0.9 from level 512 on.
+    # equally. The paper uses 0.9 from resolution 512 on.
     scale_alpha: float = 0.9
     # DeepSpeed ZeRO stage. In bf16, stages 0 and 1 are raised to 2, which accumulates gradients in
     # fp32.

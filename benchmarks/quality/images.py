@@ -32,7 +32,7 @@ GENERAL_CAPTIONS = {
     "text": "an image with text in it",
 }
 FAULT_TARGETS = {"watermark": "at least 80%", "shaken": "at least 75%", "frame": "", "collage": ""}
-COPY_RULES = {"copy", "crop"}
+COPY_RULES = {"duplicate", "crop"}
 PLANTED_PER_TYPE = 10
 
 

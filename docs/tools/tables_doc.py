@@ -164,7 +164,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     (
         "inherited_captions",
         "inherited_captions/<dataset>/",
-        "One row per kept image that gets a caption from a copy.",
+        "One row per kept image that gets a caption from a duplicate.",
         INHERITED_CAPTIONS,
     ),
     (

@@ -108,7 +108,9 @@ class Schedules:
         """Return the schedules of a level. Raises ConfigError if it does not exist."""
         if level not in self.levels:
             choices = ", ".join(map(str, sorted(self.levels)))
-            raise ConfigError(f"level is {level}: choose {choices}, the levels of the tokenizer")
+            raise ConfigError(
+                f"level is {level}: choose {choices}, the resolutions of the tokenizer"
+            )
         return self.levels[level]
 
     def image_size(self, schedule: Schedule) -> Size:

@@ -175,7 +175,7 @@ def reinforce(
     if config.trained_scales > schedule.num_scales:
         raise ConfigError(
             f"trained_scales is {config.trained_scales}: the images have 1 to "
-            f"{schedule.num_scales} scales at this level"
+            f"{schedule.num_scales} scales at this resolution"
         )
     if config.num_threads:
         torch.set_num_threads(config.num_threads)

@@ -103,7 +103,7 @@ class Prompts:
             self.kinds.update(bool(value) for value in np.unique(has_inputs))
             if has_inputs.any() and table.record.metadata["level"] < level:
                 raise ConfigError(
-                    f"prompts {path} has input images of level {table.record.metadata['level']}, "
+                    f"prompts {path} has inputs of resolution {table.record.metadata['level']}, "
                     f"but level is {level}: lower it, or raise documents.level of the dataset"
                 )
 

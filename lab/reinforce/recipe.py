@@ -58,7 +58,7 @@ class ReinforceRecipe(ReinforceConfig):
     # Aspect ratio of the generated images, as width:height. A prompt with input images uses the
     # ratio of its target image instead.
     aspect: str = "1:1"
-    # Resolution of the generated images. With null, it is the level that the model was trained on.
+    # Resolution of the generated images. With null, it is the one that the model was trained on.
     level: int | None = None
     # The visual tokenizer. With null, it is the built-in tokenizer that the model names.
     tokenizer: NamedTokenizer | None = None

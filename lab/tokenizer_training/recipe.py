@@ -51,8 +51,8 @@ class Learning:
     branch_steps: int = 800
     joint_steps: int = 2_200  # Steps of the second stage, which trains all networks and codebooks.
     decoder_steps: int = 600  # Steps of the third stage, which trains only the decoders.
-    # Images per process and forward pass at level 256. Level 512 uses a quarter as many, and level
-    # 1024 a sixteenth, but at least one.
+    # Images per process and forward pass at resolution 256. Resolution 512 uses a quarter as many,
+    # and resolution 1024 a sixteenth, but at least one.
     batch_size: int = 4
     gradient_accumulation: int = 1  # Number of forward passes per process in each optimizer step.
     level_512_share: float = 0.15  # Fraction of the steps with images of about 512 x 512 pixels.
@@ -69,7 +69,7 @@ class Learning:
     scale_dropout: float = 0.5
     # Fraction of the second stage's steps in which the quantizer skips random scales.
     scale_dropout_share: float = 0.1
-    # Numbers of batches at the levels 256, 512 and 1024 on which k-means initializes the codebooks.
+    # Numbers of batches at resolution 256, 512 and 1024 on which k-means initializes the codebooks.
     fit_batches: tuple[int, int, int] = (40, 20, 4)
     lloyd_rounds: int = 12  # Number of k-means iterations that initialize the codebooks.
     restart_every: int = 200  # Steps between reinitializations of unused codes in the second stage.

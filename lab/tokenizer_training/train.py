@@ -261,7 +261,8 @@ def _measure_quality(
         elif features is not None:
             distance = f", too few images ({quality.num_images}) for the Fréchet distance"
         print_line(
-            f"level {quality.level}: {quality.psnr_db:.2f} dB, SSIM {quality.ssim:.3f}{distance} "
+            f"resolution {quality.level}: {quality.psnr_db:.2f} dB, "
+            f"SSIM {quality.ssim:.3f}{distance} "
             f"(thumbnails {quality.thumbnail16_db:.2f}, {quality.thumbnail32_db:.2f} dB), "
             f"{quality.usage_all:.0%} of codes used"
         )

@@ -27,7 +27,7 @@ _COLUMNS = {"file": ("sha256",), "hash": ("phash", "tiny_thumbnail"), "embedding
 
 @dataclass(frozen=True)
 class ReferenceImages:
-    """Find copies of benchmark images for decontamination, and write the match to ``reference``.
+    """Find duplicates of benchmark images for decontamination. The match is in ``reference``.
 
     The value is the matching file or row of ``paths``, or null. The rule ``reference IS NULL``
     excludes the matches. Only stored columns are compared, so adding references does not reread the

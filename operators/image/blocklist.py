@@ -35,8 +35,8 @@ class Blocklist:
     ``url``, ``md5`` and ``sha256`` are checked too, because img2dataset uses them to describe the
     original of a resized image. Errors have the stage ``blocklist``, and the kind of list as type.
 
-    PDQ is Meta's perceptual hash, and the default limits follow Meta's recommendation
-    (github.com/facebook/ThreatExchange, pdq/README.md). Copies that are mirrored or rotated by
+    PDQ is Meta's perceptual hash, and the default thresholds follow Meta's recommendation
+    (github.com/facebook/ThreatExchange, pdq/README.md). Duplicates that are mirrored or rotated by
     right angles also match. Raises ConfigError for a missing file or an invalid line.
     """
 

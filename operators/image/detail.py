@@ -34,7 +34,7 @@ EDGE_SHARPNESS = column("edge_sharpness", pa.float32(), "", "detail per pixel at
 
 @dataclass(frozen=True)
 class Detail:
-    """Write ``detail``, which ranks the copies of one image, and a thumbnail that confirms crops.
+    """Write ``detail``, which ranks an image's duplicates, and a thumbnail that confirms crops.
 
     ``detail`` is the number of pixels, weighted by the sharpness of the edges at full resolution.
     Cropping, downscaling and heavy compression lower it, and smooth enlarging hardly changes it.
@@ -45,7 +45,7 @@ class Detail:
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "image", "width", "height", "error")
     writes: ClassVar[pa.Schema] = make_schema(
-        column("detail", pa.float32(), "pixels", "pixels weighted by sharpness; ranks copies"),
+        column("detail", pa.float32(), "pixels", "pixels weighted by sharpness; ranks duplicates"),
         column(
             "smooth_thumbnail", pa.binary(), "", "64 x 64 luma and 16 x 16 chroma; confirms crops"
         ),

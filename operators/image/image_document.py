@@ -59,7 +59,7 @@ class ImageText:
     reasoning: tuple[str, ...] = ()
     allow_no_text: bool = False  # Whether a text-to-image document may consist of the image alone.
     crop_bars: bool = False  # Whether to remove the letterbox bars that `Probe` stored in `crop`.
-    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    # The tokenizer's image sizes at this resolution, as (height, width). Default: the paper's.
     sizes: tuple[Size, ...] = ()
     # Unit of boxes and points in the texts, if their notation does not define one. Coordinates are
     # adjusted to the cropped image, unless this is `ignore`.

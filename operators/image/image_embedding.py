@@ -28,8 +28,8 @@ class ImageEmbedding:
     Without an ``encoder``, the embedding comes from the 1,280 pooled features of the bundled
     EfficientNet-Lite0. Taking their square roots keeps rare, strong activations from dominating
     (R. Arandjelović and A. Zisserman, "Three things everyone should know to improve object
-    retrieval", CVPR 2012). Copies that were re-encoded, resized, cropped by up to 30%, mirrored or
-    recoloured have a cosine above 0.85 to the original. Different images have 0.3 to 0.75.
+    retrieval", CVPR 2012). Duplicates that were re-encoded, resized, cropped by up to 30%, mirrored
+    or recoloured have a cosine above 0.85 to the original. Different images have 0.3 to 0.75.
 
     With ``given``, no network runs. A row without a valid vector fails with the type no_embedding.
     """

@@ -56,7 +56,7 @@ class LevelImage:
     level: int  # Resolution level, such as 256.
     jpeg_quality: int  # JPEG quality of the results, from 1 to 100.
     max_cropped: float  # Maximum fraction of an image that cropping may remove.
-    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    # The tokenizer's image sizes at this resolution, as (height, width). Default: the paper's.
     sizes: tuple[Size, ...] = ()
 
     def __post_init__(self) -> None:
@@ -75,7 +75,8 @@ class LevelImage:
         if height < target_height or width < target_width:
             raise DecodeError(
                 "too_small_for_level",
-                f"{width}x{height} is below {target_width}x{target_height} of level {self.level}",
+                f"{width}x{height} is below {target_width}x{target_height} "
+                f"of resolution {self.level}",
             )
         return target
 

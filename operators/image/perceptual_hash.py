@@ -44,7 +44,8 @@ class PerceptualHash:
     """Write ``phash``; compare it by Hamming distance (DuckDB: ``bit_count(xor(a, b))``).
 
     Re-encoding and resizing change a few of the 64 bits. Different images differ in about half
-    of them, and so do cropped, rotated and mirrored copies. An image without any detail has hash 0.
+    of them, and so do cropped, rotated and mirrored duplicates. An image without any detail has
+    hash 0.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")

@@ -63,7 +63,7 @@ class WebJunk:
     "a painting" or "a book cover". It is 0.5 if both fit equally well, and is not a probability.
     The scores suit all types of images, and cost nothing if another operator uses the encoder.
 
-    Each encoder has its own scale. `nextscale init images --crawl` has limits for SigLIP 2 base.
+    Each encoder has its own scale. `init images --crawl` has thresholds for SigLIP 2 base.
 
     Raises ConfigError (from ``prepare``) without an encoder for texts.
     """

@@ -47,7 +47,7 @@ class PairDocument:
     level: int = 256  # Resolution level to which images are resized and cropped.
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
     max_cropped: float = MAX_CROPPED  # Maximum fraction of an image that cropping may remove.
-    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    # The tokenizer's image sizes at this resolution, as (height, width). Default: the paper's.
     sizes: tuple[Size, ...] = ()
     # Unit of boxes and points in the texts, if their notation does not define one. Coordinates are
     # adjusted to the cropped image, unless this is `ignore`.

@@ -32,8 +32,8 @@ _SCENE_WEIGHT = 0.005
 class ClipHash:
     """Write ``phash`` and ``frame_changes``, which perceptual deduplication compares for clips.
 
-    Use it instead of `perceptual_hash`, which only describes a clip's middle frame. Copies must
-    start and end at nearly the same frames. Cropped, mirrored and rotated copies are not found.
+    Use it instead of `perceptual_hash`, which only describes a clip's middle frame. Duplicates must
+    start and end at nearly the same frames. Cropped, mirrored and rotated duplicates are not found.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("frames", "error")

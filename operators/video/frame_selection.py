@@ -47,7 +47,7 @@ class FrameSelection:
 
     If more than ``max_frames`` qualify, the frames that are farthest apart are kept (see
     `operators.video.spread`). The distance between two candidates is the mean length of the optical
-    flow between them, or the frame's short side at a cut. Near copies are then dropped. Unless
+    flow between them, or the frame's short side at a cut. Near duplicates are then dropped. Unless
     ``across_cuts`` is set, only the frames of one shot qualify.
 
     On a CPU, the flow method RAFT takes 30 times as long as DIS. With ``dis_first``, RAFT therefore
@@ -69,11 +69,11 @@ class FrameSelection:
     version: ClassVar[int] = 11
 
     level: int = 512  # The resolution level of the kept frames, such as 256, 512 or 1024.
-    # The maximum number of frames to keep per clip. The default is 5 up to level 512, and 3 above
-    # it (paper, 5.4).
+    # The maximum number of frames to keep per clip. The default is 5 up to resolution 512, and 3
+    # above it (paper, 5.4).
     max_frames: int | None = None
     min_frames: int = 2  # A clip gets no document if fewer of its frames qualify.
-    # A frame is a near copy of the previous kept one if a smaller fraction of it differs.
+    # A frame is a near duplicate of the previous kept one if a smaller fraction of it differs.
     min_change: float = 0.01
     # Whether frames on both sides of a cut may be kept, as in the paper (5.4). Otherwise, all come
     # from the shot in which the most frames qualify.
@@ -322,7 +322,7 @@ class FrameSelection:
             raise DecodeError(
                 "too_small_for_level",
                 f"a frame of {width}x{height} is below {target_width}x{target_height} "
-                f"of its clip at level {self.level}",
+                f"of its clip at resolution {self.level}",
             )
         return self._level_image().cut(rgb, target, (height, width))
 

@@ -49,7 +49,7 @@ class WebDocument:
 
     level: int = 256  # Resolution level of the images: 64, 128, 256, 512 or 1024.
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
-    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    # The tokenizer's image sizes at this resolution, as (height, width). Default: the paper's.
     sizes: tuple[Size, ...] = ()
     max_cropped: float = MAX_CROPPED  # Maximum fraction of an image that cropping may remove.
     originals: bool = False  # Whether to keep whole images at their original size, for exports.

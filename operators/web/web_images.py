@@ -67,8 +67,8 @@ class WebImages:
                              else the reason of the earlier image
         too_small            below ``min_side``
         extreme_shape        above ``max_ratio``
-        blurred, not_aesthetic, nsfw    the score is outside its limit
-        clarity:missing, …   the score that has a limit is missing, or not a finite number
+        blurred, not_aesthetic, nsfw    the score is outside its threshold
+        clarity:missing, …   the score that has a threshold is missing, or not a finite number
 
     Rejected images get no further scores. A rejected image never fails its document. Row errors
     have the stage ``web`` and the type of a `TextError`. Raises ConfigError for invalid limits.

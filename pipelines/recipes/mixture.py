@@ -37,7 +37,7 @@ class MixtureComponent:
     tokens: str | None = None
     # Weight of this component. Its fraction of the tokens is the weight over the sum of weights.
     share: float
-    # Image resolution, such as 512. With null, the recipe's level is used. Levels may differ.
+    # Image resolution, such as 512. With null, that of the recipe is used. Components may differ.
     level: int | None = None
     # SQL condition that selects samples, over the columns that the recipe's rules can use. With
     # null, all kept samples are included.
@@ -94,7 +94,7 @@ class Mixture(PackOptions):
     # Total number of tokens to pack. With null, it is the most that the components' `share` and
     # `max_epochs` allow.
     num_tokens: int | None = None
-    # Earlier packs or training runs. Their documents are not packed again, at any level.
+    # Earlier packs or training runs. Their documents are not packed again, at any resolution.
     exclude: tuple[Exclusion, ...] = ()
     # Recipes of datasets that only later training stages use. The mixture curates them, too, and
     # excludes the files of their held-out samples from its training packs.

@@ -38,7 +38,7 @@ def default_scores() -> tuple[ScoreGroup, ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class PairDocuments(LevelDocuments):
-    """Documents of pairs. All images are stored at the same level."""
+    """Documents of pairs. All images are stored at the same resolution."""
 
     # With `edit`, the output is an edited input. With `subject`, it is a new image of the subject
     # that the inputs show.

@@ -122,10 +122,10 @@ class ScoreGroup:
 
 @dataclass(frozen=True, kw_only=True)
 class LevelDocuments:
-    """Documents whose images are stored at the recipe's highest level."""
+    """Documents whose images are stored at the recipe's highest resolution."""
 
     # Resolution at which images are stored, such as 256, 512 or 1024. They are also tokenized at
-    # this level, unless `tokenize.operator.level` is lower.
+    # this resolution, unless `tokenize.operator.level` is lower.
     level: int = 256
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
     # An image is not packed if cropping it to a supported aspect ratio removes a larger fraction.
@@ -141,7 +141,7 @@ class LevelDocuments:
 class Tokenize:
     """How documents are converted to text ids and visual codes."""
 
-    # Tokenization settings, such as the image level and the self-correction noise.
+    # Tokenization settings, such as the image resolution and the self-correction noise.
     operator: ExtractCodes = field(default_factory=ExtractCodes)
     # Number of token tables with different self-correction noise. The repeats of a document use
     # them in turn.
@@ -568,8 +568,8 @@ class Recipe:
         check_range(self, ("hold_out",), 0, 0.5)
         if self.hold_out and not self.scores:
             raise ConfigError(
-                f"hold_out is {self.hold_out}, but without scores, copies of held-out files cannot "
-                "be found: add a score group, or remove `scores`"
+                f"hold_out is {self.hold_out}, but without scores, duplicates of held-out files "
+                "cannot be found: add a score group, or remove `scores`"
             )
         if self.hold_out_by is not None:
             if not self.hold_out:
@@ -608,7 +608,8 @@ class Recipe:
         if self.tokenize and self.level and self.tokenize.operator.level > self.level:
             raise ConfigError(
                 f"tokenize.operator.level is {self.tokenize.operator.level}, but the documents "
-                f"store images of level {self.level}: raise documents.level, or lower the other"
+                f"store images of resolution {self.level}: raise documents.level, or lower the "
+                "other"
             )
 
     @property

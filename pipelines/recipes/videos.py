@@ -70,10 +70,10 @@ class Frames:
     min_candidates: int = 3
     # Maximum number of candidate frames per clip. Longer clips get evenly spaced candidates.
     max_candidates: int = 64
-    # Maximum number of frames per document. With null, it is 5 up to level 512, and 3 above.
+    # Maximum number of frames per document. With null, it is 5 up to resolution 512, and 3 above.
     max_frames: int | None = None
     min_frames: int = 2  # Minimum number of kept frames. A clip with fewer gets no document.
-    # A frame is a near copy of the previous kept one if a smaller fraction of it differs.
+    # A frame is a near duplicate of the previous kept one if a smaller fraction of it differs.
     min_change: float = 0.01
     # Whether frames on both sides of a cut may be kept, as in the paper (5.4). Otherwise, all come
     # from the shot in which the most frames qualify.

@@ -92,7 +92,7 @@ class WebRecipe(Recipe):
 
 @dataclass(frozen=True, kw_only=True)
 class ConversationDocuments(LevelDocuments):
-    """Documents of conversations. All images are stored at the same level."""
+    """Documents of conversations. All images are stored at the same resolution."""
 
     # Unit of the box and point coordinates in the messages. They are adjusted to the crop.
     coordinates: Unit = "auto"

@@ -31,8 +31,8 @@ MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
 MAX_REASONS = 6  # The summary names this many reasons for losses, and sums up the others.
 _OTHER_LANGUAGES = (
-    "  This limit suits English. In our test, it rejected 4 of 12 true texts in other languages: "
-    "see docs/guides/crawls.md"
+    "  This threshold suits English. In our test, it rejected 4 of 12 true texts in other "
+    "languages: see docs/guides/crawls.md"
 )
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")
@@ -296,7 +296,7 @@ def _looser_limits(rule: Rule) -> list[str]:
     changes = []
     for threshold in limited:
         for side in threshold.sides:
-            change = f"{'lower' if side.above else 'raise'} its limit {side.at:g}"
+            change = f"{'lower' if side.above else 'raise'} its threshold {side.at:g}"
             changes.append(f"{change} for {threshold.expression}" if len(limited) > 1 else change)
     return changes
 
@@ -410,7 +410,7 @@ def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
         f"{subset.format(subset.estimate(count))} of {subset.format(subset.estimate(total))} "
         f"images in documents of {recipe.dataset} rejected{_estimated(subset)}: {reason}\n"
         f"  example: {name[:MAX_MESSAGE]}\n"
-        f"  fix: {_FIXES.get(reason, 'change the limits of `web_images`')}"
+        f"  fix: {_FIXES.get(reason, 'change the thresholds of `web_images`')}"
         for reason, name, count, total in rows
         if reason is not None and count > total / 2
     ]

@@ -114,7 +114,7 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     with nextscale.connect(bucket.path("workspace")) as con:
         results = con.sql("SELECT sample_id, status, caption FROM results").fetchall()
         trained = con.sql("SELECT sample_id FROM training_samples WHERE loss > 0").fetchall()
-        copies = con.sql("FROM results WHERE list_contains(failed_rules, 'copy')").fetchall()
+        copies = con.sql("FROM results WHERE list_contains(failed_rules, 'duplicate')").fetchall()
         refused = con.sql(
             "SELECT sample_id, variants[1].text FROM captions "
             "WHERE engine = 'given' AND len(variants[1].checks) > 0"

@@ -58,7 +58,7 @@ def test_the_largest_clean_copy_is_kept_even_after_clips_are_added(photos, curat
 
     # None means that a clip is kept. The last four clips are named after their rule.
     expected = {"original": None, "reversed": None}
-    expected |= dict.fromkeys(["compressed", "grey", "bars"], "copy")
+    expected |= dict.fromkeys(["compressed", "grey", "bars"], "duplicate")
     expected |= {rule: rule for rule in ("logo", "subtitles", "blurred", "small")}
     assert curate() == expected
 
@@ -66,7 +66,7 @@ def test_the_largest_clean_copy_is_kept_even_after_clips_are_added(photos, curat
     shutil.copy("data/reversed.mp4", "data/equal.mp4")
     larger = [image.resize((576, 324)) for image in clip]
     write_clip("larger", larger, crf=26)
-    assert curate() == expected | {"equal": "copy", "larger": None, "original": "copy"}
+    assert curate() == expected | {"equal": "duplicate", "larger": None, "original": "duplicate"}
 
     # At equal size, the less compressed copy is kept.
     write_clip("better", larger)

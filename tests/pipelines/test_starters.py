@@ -21,7 +21,7 @@ from nextscale.operators.image.borders import border_scores
 from nextscale.pipelines.run import check
 from nextscale.pipelines.tools.commands.cli import main
 
-COPY = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
+COPY = {"name": "duplicate", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
 NO_MODELS = {"scores": [{"name": "files", "operators": ["perceptual_hash", "clarity"]}]}
 
 
@@ -76,11 +76,11 @@ def test_a_larger_copy_that_a_rule_rejects_does_not_remove_the_original(curate, 
 
     # Without a quality rule, the larger file is kept (None).
     _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY]})
-    assert reasons == {"original.jpg": "copy", "larger.jpg": None}
+    assert reasons == {"original.jpg": "duplicate", "larger.jpg": None}
 
     # The quality rule rejects the heavily compressed file, so the original is kept instead.
     _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY, rule]})
-    assert reasons == {"original.jpg": None, "larger.jpg": "copy"}
+    assert reasons == {"original.jpg": None, "larger.jpg": "duplicate"}
 
 
 def templates(photo):
@@ -109,7 +109,7 @@ def test_images_of_one_template_are_not_duplicates_but_their_copies_are(curate, 
         )
     changes = NO_MODELS | {"decide.rules": [COPY], "duplicates.perceptual.radius": 8}
     _, reasons, _ = curate("images", changes)
-    assert reasons == {key: "copy" if "copy" in key else None for key in reasons}
+    assert reasons == {key: "duplicate" if "copy" in key else None for key in reasons}
     # With hashes alone, only one image of each of the three templates is kept.
     _, reasons, _ = curate("images", changes | {"duplicates.perceptual.max_difference": None})
     assert [*reasons.values()].count(None) == 3

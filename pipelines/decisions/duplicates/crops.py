@@ -62,13 +62,13 @@ CANDIDATE_BYTES = 4700  # The size of a pair of row numbers with one thumbnail.
 
 @dataclass(frozen=True, kw_only=True)
 class Cropped(Semantic):
-    """Finds cropped and mirrored copies. Embeddings propose candidates, and thumbnails decide."""
+    """Finds cropped and mirrored duplicates. Embeddings propose them, and thumbnails decide."""
 
     # Minimum cosine similarity of candidates, from 0.5 to 1. With null, the recipe uses the
     # default for its image encoder.
     threshold: float | None = None
-    # Largest difference that any region of two aligned copies may have, as a fraction of the
-    # region's contrast. Most copies stay below 0.15, and similar charts are above 0.35.
+    # Largest difference that any region of two aligned duplicates may have, as a fraction of the
+    # region's contrast. Most duplicates stay below 0.15, and similar charts are above 0.35.
     max_difference: float = 0.25
 
     def __post_init__(self) -> None:

@@ -90,8 +90,8 @@ class Perceptual:
     radius: int = DEFAULT_RADIUS
     # Largest difference in pixel value (0 to 255) that any region of two duplicates may have. It
     # keeps images with different text or colours apart. With null, the hashes alone decide. They
-    # also find copies with watermarks or other colours, and with `radius: 8` copies with small
-    # crops and thin borders.
+    # also find duplicates with watermarks or other colours, and with `radius: 8` duplicates with
+    # small crops and thin borders.
     max_difference: float | None = DEFAULT_MAX_DIFFERENCE
     # Largest cosine distance (0 to 2) between the changes over time in two duplicate clips. It
     # keeps the clips of a static camera apart. With `clip_hash`, it replaces `max_difference`.
@@ -130,8 +130,8 @@ class Duplicates:
     near_text: NearText | None = None  # Find nearly equal texts with MinHash. Off with null.
     # Find images that look the same by their perceptual hashes. Off with null.
     perceptual: Perceptual | None = field(default_factory=Perceptual)
-    cropped: Cropped | None = None  # Find cropped and mirrored copies of images. Off with null.
-    # Find images with similar embeddings (SemDeDup), also if they are not copies. Off with null.
+    cropped: Cropped | None = None  # Find cropped and mirrored duplicates of images. Off with null.
+    # Find images with similar embeddings (SemDeDup), also of different photographs. Off with null.
     semantic: Semantic | None = None
     # Approximate memory of each deduplication task in GB. It determines how many rows a task reads.
     memory_gb: float = 2.0

@@ -13,7 +13,7 @@ duplicates: {near_text: {threshold: 0.8}}                 # Finds similar and id
 decide:
   rules:                       # A sample is rejected by the first rule that it fails.
     - {name: repetition, keep: "repeated_line_fraction < 0.3"}
-    - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001
 

@@ -14,7 +14,7 @@ duplicates: {}                 # Finds conversations with identical texts and im
 decide:
   rules:                       # A sample is rejected by the first rule that it fails.
     - {name: images, keep: "num_images_kept = num_images"}     # The texts need all their images.
-    - {name: copy, keep: "NOT exact_duplicate"}
+    - {name: duplicate, keep: "NOT exact_duplicate"}
 
 hold_out: 0.0001
 

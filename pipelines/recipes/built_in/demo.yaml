@@ -30,7 +30,7 @@ decide:
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: framed, keep: "border_fraction < 0.1"}
     - {name: plain_white, keep: "if(background_luma > 220, background_fraction, 0) < 0.6"}
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: aesthetic, keep: "aesthetic > 4.3"}            # The paper uses this value for clips.
     - {name: clearest, top: 0.95, by: clarity}
   balance: {cap: 25, seed: 0}  # Keeps at most 25 images per topic.

@@ -21,7 +21,7 @@ scores:
 decide:
   rules:                     # A sample is rejected by the first rule that it fails.
     - {name: too_short, keep: "duration_s >= 2"}
-    - {name: too_long, keep: "duration_s <= 20"}    # This limit and the next are the paper's (5.4).
+    - {name: too_long, keep: "duration_s <= 20"}    # The paper has this and the next value (5.4).
     - {name: still, keep: "motion > 4"}             # Motion is in pixels/s at a short side of 256.
 
 frames:                      # A frame is considered every 2 s, and kept depending on its motion.

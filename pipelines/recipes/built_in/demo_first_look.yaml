@@ -12,4 +12,4 @@ decide:
     - {name: too_small, keep: "least(width, height) >= 256"}
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: framed, keep: "border_fraction < 0.1"}
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}

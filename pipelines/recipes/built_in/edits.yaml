@@ -1,7 +1,7 @@
 # The editing data of the paper (5.3.1): UniWorld-V1, RealEdit and ShareGPT-4o-Image, as they are
 # published on Hugging Face, and synthetic edits, from their files to packs.
 #   nextscale pack edits sources.uniworld.path=... sources.realedit.path=... (and so on)
-# The mixtures of the paper use it from level 512 on. For other datasets, replace `format`: see
+# The mixtures of the paper use it from resolution 512 on. For other datasets, replace `format`: see
 # docs/guides/edits.md.
 
 media: pair
@@ -12,7 +12,7 @@ sources:
   - {name: uniworld, kind: pairs, format: uniworld, path: workspace/UniWorld-V1}
   - {name: realedit, kind: pairs, format: realedit, path: workspace/RealEdit}    # It lists URLs.
   - {name: sharegpt4o, kind: pairs, format: sharegpt4o, path: workspace/ShareGPT-4o-Image}
-  - name: synthetic            # The recipe `edit_instructions` writes these inputs and instructions.
+  - name: synthetic            # The recipe `edit_instructions` writes this table.
     kind: pairs
     path: workspace/nextflow/exports/edit_instructions-parquet/data
     columns: {images: [image], instruction: caption, edit_type: style, generated: true}

@@ -1,4 +1,4 @@
-# Alignment at level 256, which trains only the new embeddings: the mixture of the paper's Table 2.
+# Alignment at resolution 256, which only trains the new embeddings: the paper's Table 2.
 #   nextscale pack mixture_alignment
 #
 # Each `share` is a fraction of the tokens: the table's number of documents times their mean length.

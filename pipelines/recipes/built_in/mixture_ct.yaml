@@ -1,4 +1,4 @@
-# Continued training (CT) at level 1024: the mixture of the paper's Table 2.
+# Continued training (CT) at resolution 1024: the mixture of the paper's Table 2.
 #   nextscale pack mixture_ct
 #
 # Each `share` is a fraction of the tokens: the table's number of documents times their mean length.

@@ -1,4 +1,4 @@
-# Pre-training at level 512: the mixture of the paper's Table 2.
+# Pre-training at resolution 512: the mixture of the paper's Table 2.
 #   nextscale pack mixture_pretrain_512
 #
 # Each `share` is a fraction of the tokens: the table's number of documents times their mean length.

@@ -1,4 +1,4 @@
-# Supervised fine-tuning (SFT) at level 1024: the mixture of the paper's Table 2.
+# Supervised fine-tuning (SFT) at resolution 1024: the mixture of the paper's Table 2.
 #   nextscale pack mixture_sft
 #
 # Each `share` is a fraction of the tokens: the table's number of documents times their mean length.

@@ -15,11 +15,11 @@ sources:
 duplicates: {near_text: {threshold: 0.8}}                 # Finds similar and identical texts.
 
 decide:
-  rules:                       # The limits are from Gopher (arXiv 2112.11446).
+  rules:                       # The thresholds are from Gopher (arXiv 2112.11446).
     - {name: words, keep: "num_words BETWEEN 50 AND 100000 OR source = 'megamath'"}
     - name: repetition         # MegaMath is already filtered, and formulas repeat their symbols.
       keep: repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2 OR source = 'megamath'
-    - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001
 

@@ -1,5 +1,5 @@
-# Stage "alignment" of the paper's Table 2, at level 256. It trains only the connector and the new
-# embedding rows (paper, 3.2.2).
+# Stage "alignment" of the paper's Table 2, at resolution 256. It trains only the connector and the
+# new embedding rows (paper, 3.2.2).
 #   nextscale pack mixture_alignment
 #   torchrun --nproc-per-node 8 -m nextscale train train_alignment
 #   nextscale model export workspace/nextflow/train/alignment/checkpoints/step-… model/alignment

@@ -1,4 +1,4 @@
-# Stage "ct" of the paper's Table 2, at level 1024: continued training on the best-looking images.
+# Stage "ct" of the paper's Table 2, at resolution 1024: continued training on the best images.
 #   nextscale pack mixture_ct
 #   torchrun --nproc-per-node 8 -m nextscale train train_ct
 #   nextscale model export workspace/nextflow/train/ct/checkpoints/step-… model/ct

@@ -1,4 +1,4 @@
-# Stage "pretrain 1024" of the paper's Table 2, at level 1024. It trains all parameters.
+# Stage "pretrain 1024" of the paper's Table 2, at resolution 1024. It trains all parameters.
 #   nextscale pack mixture_pretrain_1024
 #   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_1024
 #   nextscale model export workspace/nextflow/train/pretrain-1024/checkpoints/step-… model/pretrain_1024

@@ -1,4 +1,4 @@
-# Stage "pretrain 256" of the paper's Table 2, at level 256. It trains all parameters.
+# Stage "pretrain 256" of the paper's Table 2, at resolution 256. It trains all parameters.
 #   nextscale pack mixture_pretrain_256
 #   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_256
 #   nextscale model export workspace/nextflow/train/pretrain-256/checkpoints/step-… model/pretrain_256

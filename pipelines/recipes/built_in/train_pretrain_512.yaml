@@ -1,5 +1,5 @@
-# Stage "pretrain 512" of the paper's Table 2, at level 512. It trains all parameters. From this
-# level on, coarse scales get a higher loss weight (equation 2).
+# Stage "pretrain 512" of the paper's Table 2, at resolution 512. It trains all parameters. From
+# this resolution on, coarse scales get a higher loss weight (equation 2).
 #   nextscale pack mixture_pretrain_512
 #   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_512
 #   nextscale model export workspace/nextflow/train/pretrain-512/checkpoints/step-… model/pretrain_512

@@ -1,4 +1,4 @@
-# Stage "sft" of the paper's Table 2, at level 1024: fine-tuning.
+# Stage "sft" of the paper's Table 2, at resolution 1024: fine-tuning.
 #   nextscale pack mixture_sft
 #   torchrun --nproc-per-node 8 -m nextscale train train_sft
 #   nextscale model export workspace/nextflow/train/sft/checkpoints/step-… model/sft

@@ -37,7 +37,7 @@ tokenizer:
   teacher_dim: 1152
   semantic_decoder_layers: 3
 
-learning: # With 8 GPUs, a step has 512 images at level 256, 128 at 512 and 32 at 1024.
+learning: # With 8 GPUs, a step has 512 images at resolution 256, 128 at 512 and 32 at 1024.
   branch_steps: 50000
   joint_steps: 200000
   decoder_steps: 100000
@@ -52,7 +52,7 @@ learning: # With 8 GPUs, a step has 512 images at level 256, 128 at 512 and 32 a
   adversarial: { weight: 0.5, start_step: 20000, learning_rate: 0.0001 }
   scale_dropout: 0.5 # Probability of dropping each scale, except the first.
   scale_dropout_share: 0.1 # Fraction of the steps that use scale dropout.
-  fit_batches: [40, 40, 40] # Number of batches per process, at levels 256, 512 and 1024.
+  fit_batches: [40, 40, 40] # Number of batches per process, at resolutions 256, 512 and 1024.
   restart_every: 1000
-  gradient_checkpointing: true # Level 1024 has 4,096 patches.
+  gradient_checkpointing: true # Resolution 1024 has 4,096 patches.
   num_threads: 4

@@ -25,7 +25,7 @@ decide:
     - {name: small, keep: "least(width, height) >= 256"}
     - {name: ruined_jpeg, keep: "file_quality > 15"}
     - {name: blurred, keep: "clarity > 0.3"}
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
 
 hold_out: 0.0001
 

@@ -23,7 +23,7 @@ scores:
         min_side: 150        # Like OBELICS, require 150 pixels and an aspect ratio up to 2:1.
         max_ratio: 2.0
         min_clarity: 0.3
-        aesthetics: {}       # A model scores the images that pass the limits above.
+        aesthetics: {}       # A model scores the images that pass the thresholds above.
         min_aesthetic: 4.0
         max_images: 30       # Further images of a page are ignored.
     pool: {unit_rows: 64, batch_rows: 16}
@@ -41,14 +41,14 @@ decide:
     # Galleries have few words.
     - {name: words_per_image, keep: "num_words >= 10 * num_images_kept"}
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
-    # The repetition limits are from Gopher.
+    # The repetition thresholds are from Gopher.
     - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
-    - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001
 
 documents:
-  level: 256                 # Images that are too small for this level are left out of packs.
+  level: 256                 # Images that are too small for this resolution are left out of packs.
   pool: {unit_rows: 64, batch_rows: 16}
 
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).

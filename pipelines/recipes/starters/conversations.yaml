@@ -28,7 +28,7 @@ decide:
   rules:                           # A sample is rejected by the first rule that it fails.
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: images, keep: "num_images_kept = num_images"}     # The texts need all their images.
-    - {name: copy, keep: "NOT exact_duplicate"}
+    - {name: duplicate, keep: "NOT exact_duplicate"}
 
 documents: {level: 256}            # Conversations with smaller images are exported, but not packed.
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).

@@ -40,7 +40,7 @@ scores:
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-duplicates:                        # A copy has the same inputs, instruction and output.
+duplicates:                        # A duplicate has the same inputs, instruction and output.
   prefer: [width * height, file_bytes]
 
 decide:
@@ -62,7 +62,7 @@ decide:
         OR edit_direction > 0.04
     - name: unrelated              # Without an alignment, the outlines or the content must remain.
       keep: is_aligned OR edge_similarity >= 0.15 OR input_similarity > 0.68
-    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The thresholds suit SigLIP 2.
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - name: wrong_edit             # For a pose or a position, the text only has to fit the image.
       keep: >-
@@ -71,7 +71,7 @@ decide:
     - name: bad_edit
       # The judge only sees the first input. For `task: subject`, use its prompt judge_subject.txt.
       keep: least(edit_followed, edit_preserved) >= 4 OR num_inputs > 1
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
   # balance: {by: edit_category, target: {Local: 0.5, Global: 0.2, Style: 0.1}, max_repeats: 2}
 
 documents: {level: 256, task: edit}          # Use `subject` for a subject shown in a new scene.

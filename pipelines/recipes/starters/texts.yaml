@@ -17,7 +17,7 @@ decide:
     - {name: english, keep: "language = 'en' AND language_score > 0.5"}
     - {name: words, keep: "num_words BETWEEN 50 AND 100000"}   # This and the next follow Gopher.
     - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
-    - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
+    - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 documents: {loss_on: all}          # With `responses`, the questions get no loss.
 tokenize: {}

@@ -34,7 +34,7 @@ decide:
     - {name: images, keep: "num_images_kept BETWEEN 1 AND 30"}
     - {name: words, keep: "num_words BETWEEN 20 AND 20000"}
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
-    - {name: copy, keep: "NOT exact_duplicate AND near_text_duplicate IS NOT true"}
+    - {name: duplicate, keep: "NOT exact_duplicate AND near_text_duplicate IS NOT true"}
 
 documents: {level: 256}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).

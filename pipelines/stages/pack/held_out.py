@@ -217,7 +217,7 @@ def _find_hashes(split: Split, samples: TableRecord) -> TableRecord | None:
         if parse_table(scores.table).name == source and _has_hashes(scores):
             return scores
     logger.warning(
-        f"  note: dataset {split.dataset} has no scores, so its copies of held-out files "
+        f"  note: dataset {split.dataset} has no scores, so its duplicates of held-out files "
         "are not found: add a score group to its recipe"
     )
     return None

@@ -83,8 +83,8 @@ def load_component(
         if documents is not None and not _is_computed_from(table, documents):
             raise ConfigError(
                 f"component {component.name}: {documents.table} has changed since {table.table} "
-                "was computed, or has another level now. Name its `recipe` instead of `tokens`, or "
-                "run `nextscale run --until tokenize`"
+                "was computed, or has another resolution now. Name its `recipe` instead of "
+                "`tokens`, or run `nextscale run --until tokenize`"
             )
 
     decisions = (

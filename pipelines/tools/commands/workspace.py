@@ -57,7 +57,7 @@ def forget(
     yes: Annotated[
         bool,
         option(
-            "Do not ask for confirmation before identical copies of the samples are removed too.",
+            "Do not ask for confirmation before exact duplicates of the samples are removed too.",
             "--yes",
         ),
     ] = False,

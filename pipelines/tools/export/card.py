@@ -143,7 +143,11 @@ def _feature(type_: pa.DataType) -> dict[str, Any]:
 
 def _describe(recipe: Recipe, settings: Settings) -> str:
     """Return the dataset card's sentences about image size, metadata and blurring."""
-    size = f"the size of level {recipe.level}" if settings.images == "level" else "their full size"
+    size = (
+        f"the size of resolution {recipe.level}"
+        if settings.images == "level"
+        else "their full size"
+    )
     if settings.fields == ALL_FIELDS:
         fields = "all"
     else:

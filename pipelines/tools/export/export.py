@@ -149,7 +149,7 @@ def export_dataset(
     _check_output(recipe, export)
     listings = _check_dataset(recipe, name)
     if images == "level" and not count_documents(recipe):
-        raise ConfigError(f"no kept sample fits level {recipe.level}: remove --images level")
+        raise ConfigError(f"no kept sample fits resolution {recipe.level}: remove --images level")
 
     # `fenced_too` also stops writes to the export if this run loses its lease on the workspace.
     with leases.use_workspace(storage), fenced_too(export.root):
@@ -274,7 +274,7 @@ def _check_settings(recipe: Recipe, settings: Settings) -> None:
     if settings.by_size and (settings.format == "folder" or settings.example != "image"):
         raise ConfigError("--by-size is for images, and not for the format folder: remove it")
     if settings.by_size and settings.images != "level":
-        raise ConfigError("--by-size needs the few sizes of a level: add --images level")
+        raise ConfigError("--by-size needs the few sizes of a resolution: add --images level")
     if settings.one_caption and settings.format != "folder":
         raise ConfigError("--one-caption is for text files: add --format folder, or remove it")
 

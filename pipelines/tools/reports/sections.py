@@ -317,7 +317,7 @@ def pack_section(
     if mean_cost and budget:
         summary.append(("mean cost / budget", f"{mean_cost / budget:.1%}"))
     if cap and record.num_rows:
-        summary.append(("mean positions / token cap", f"{tokens / record.num_rows / cap:.1%}"))
+        summary.append(("mean tokens / token cap", f"{tokens / record.num_rows / cap:.1%}"))
     if "lower_bound" in plan:
         summary.append(("lower bound of packs", f"{plan['lower_bound']:,}"))
 

@@ -38,11 +38,13 @@ class Crawl(NamedTuple):
         """Return a note if the images do not reach the default level."""
         if self.level == LEVELS[0]:
             return []
-        note = f"many images are below {LEVELS[0]} pixels, so the recipe has level {self.level}"
+        note = (
+            f"many images are below {LEVELS[0]} pixels, so the recipe has resolution {self.level}"
+        )
         if self.is_resized:
             note += (
-                ". They were stored at a reduced size. For levels up to 512, run img2dataset with "
-                f"{IMG2DATASET_OPTIONS}"
+                ". They were stored at a reduced size. For resolutions up to 512, run "
+                f"img2dataset with {IMG2DATASET_OPTIONS}"
             )
         return [note]
 

@@ -123,7 +123,7 @@ def check_tokenizer_speed() -> str:
     hours = 10_000 * CPU_SECONDS_PER_IMAGE / 3600 / (os.cpu_count() or 1)
     return (
         f"without a GPU, `latent` takes about {CPU_SECONDS_PER_IMAGE:.0f} CPU seconds "
-        f"per image at level 256, or {hours:.1f} hours for 10,000 images here. "
+        f"per image at resolution 256, or {hours:.1f} hours for 10,000 images here. "
         "`nextscale estimate` measures it"
     )
 

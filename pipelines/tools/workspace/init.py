@@ -410,7 +410,7 @@ def _warn_of_missing_extras(*, is_offline: bool) -> list[str]:
     rejected = {"models": "low aesthetic scores", "ocr": "signatures"}
     if not is_offline:
         rejected["models"] += ", watermarks, collages, wrong captions"
-        rejected["semantic"] = "cropped copies"
+        rejected["semantic"] = "cropped duplicates"
     missing = [extra for extra in rejected if not has_extra(extra)]
     if not missing:
         return []

@@ -27,8 +27,8 @@ def keep(condition: str) -> Decide:
     ("changes", "expected"),
     [
         ({"decide": keep("width > 9000")}, ["rejected: mine", "change the rule `width > 9000`"]),
-        ({"decide": keep("width > 300")}, ["%): mine. To keep more, lower its limit 300"]),
-        ({"decide": keep("600 > width")}, ["%): mine. To keep more, raise its limit 600"]),
+        ({"decide": keep("width > 300")}, ["%): mine. To keep more, lower its threshold 300"]),
+        ({"decide": keep("600 > width")}, ["%): mine. To keep more, raise its threshold 600"]),
         (
             {"decide": keep("(metadata->>'clip')::DOUBLE > 0.3")},
             ["rejected: mine:missing", "`(metadata->>'clip')::DOUBLE > 0.3` has no value here"],

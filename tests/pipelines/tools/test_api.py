@@ -240,7 +240,7 @@ def test_the_example_notebook_runs_and_shows_the_expected_results(tmp_path):
         return next(cell for cell in cells if code in cell.source).outputs[-1].data[kind]
 
     rejected = Page(shown("status != 'kept'")).text
-    for reason, key in (("small", "page.png"), ("copy", "rocket"), ("shaken", "clock_motion")):
+    for reason, key in (("small", "page.png"), ("duplicate", "rocket"), ("shaken", "clock_motion")):
         assert re.search(rf"rejected: {reason}\s+{key}", rejected)
     assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
 

@@ -24,7 +24,7 @@ transitions:
     model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct  # Its 2 GB are downloaded once.
     caption_encoder:               # Drops the captions that do not fit the frames.
       model: google/siglip2-base-patch16-224
-    min_match: 0.06                # A small model often invents things, so this limit is strict.
+    min_match: 0.06                # This is strict, as a small model often invents things.
     caption_prompt: caption_clip.txt
     caption_frames: 1
     max_tokens: 120

@@ -36,7 +36,7 @@ decide:
     - {name: ruined_jpeg, keep: "file_quality > 15"}
     - {name: blurred, keep: "clarity > 0.3"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
-    - {name: placeholder, keep: "placeholder < 0.5"}   # The limits suit SigLIP 2.
+    - {name: placeholder, keep: "placeholder < 0.5"}   # The thresholds suit SigLIP 2.
     - {name: icon_sheet, keep: "icon_sheet < 0.4"}
     - {name: lone_logo, keep: "lone_logo < 0.45"}
     - {name: screenshot, keep: "screenshot < 0.2"}     # Includes slides, charts and pages of text.
@@ -54,8 +54,8 @@ decide:
         * (metadata ->> 'original_width')::INT / (metadata ->> 'original_height')::INT, 1)
         BETWEEN 0.9 AND 1.1
     - {name: reused, keep: "perceptual_group_captions < 20"}   # Rejects a site's default image.
-    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
-    - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored copies.
+    - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored duplicates.
     # - {name: similar, keep: "NOT semantic_duplicate"}  # SemDeDup. Add `semantic: {}` above.
     - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}
 

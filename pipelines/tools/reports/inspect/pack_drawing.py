@@ -207,5 +207,5 @@ def _runs(*keys: NDArray[np.generic]) -> list[tuple[int, int]]:
 def _span(sequence: Sequence, start: int, stop: int, colour: str, name: str) -> Span:
     """Convert the positions [start, stop) to a band along the drawn mask, with a tooltip."""
     unit = SIDE / sequence.num_tokens
-    title = f"{name}: positions {start:,} to {stop - 1:,}"
+    title = f"{name}: tokens {start:,} to {stop - 1:,}"
     return Span(round(start * unit, 2), round((stop - start) * unit, 2), colour, title)

@@ -259,7 +259,7 @@ def _print_plan(storage: Storage, removal: Removal, places: Places, exports: lis
     """Print the samples of a takedown, where they are, and what it cannot reach."""
     print(f"{len(removal.samples):,} samples")
     for name in sorted(removal.identical - removal.returning):
-        print(f"  includes the copy {name}")
+        print(f"  includes the duplicate {name}")
     for name in sorted(removal.changed):
         print(f"  includes {name}, which only met the condition earlier")
     for name in sorted(removal.returning):
@@ -271,7 +271,7 @@ def _print_plan(storage: Storage, removal: Removal, places: Places, exports: lis
 
     if removal.unread:
         print(
-            f"warning: no run has read {_shorten(removal.unread)}, so their copies are not "
+            f"warning: no run has read {_shorten(removal.unread)}, so their duplicates are not "
             "recognised. To find these too, run `nextscale curate` before `forget`, with a recipe "
             "whose subset includes the samples"
         )

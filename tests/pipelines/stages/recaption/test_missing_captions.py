@@ -25,7 +25,9 @@ WRITTEN = "A mosaic of coloured squares."
 CHEAP = {
     "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
     "duplicates": {},
-    "decide.rules": [{"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}],
+    "decide.rules": [
+        {"name": "duplicate", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
+    ],
     "documents.level": 64,
     "tokenize.operator.level": 64,
     "pack.packing.tokens_per_pack": 256,

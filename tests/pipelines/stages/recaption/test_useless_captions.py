@@ -88,7 +88,7 @@ def test_without_a_model_the_pair_is_rejected_and_a_copy_with_a_good_caption_sta
     Path("data/larger.txt").write_text(MENU)
     recipe = starter(IS_LONG)
     curate_here(recipe)
-    reasons = {"0.png": None, "1.png": "useless_caption", "2.png": None, "larger.png": "copy"}
+    reasons = {"0.png": None, "1.png": "useless_caption", "2.png": None, "larger.png": "duplicate"}
     assert reasons_of(recipe) == reasons
     assert texts_of(recipe) == {"0.png": [GOOD], "2.png": []}
 
@@ -96,10 +96,10 @@ def test_without_a_model_the_pair_is_rejected_and_a_copy_with_a_good_caption_sta
 def test_the_rule_follows_the_condition_in_copies_of_a_recipe():
     save(GOOD)
     recipe = starter(IS_LONG)
-    assert [rule.name for rule in recipe.decide.rules] == ["copy", "useless_caption"]
+    assert [rule.name for rule in recipe.decide.rules] == ["duplicate", "useless_caption"]
     assert replace(recipe).decide == recipe.decide
     without_condition = replace(recipe, captions=replace(recipe.captions, keep_given_if=None))
-    assert [rule.name for rule in without_condition.decide.rules] == ["copy"]
+    assert [rule.name for rule in without_condition.decide.rules] == ["duplicate"]
 
 
 @pytest.mark.parametrize(

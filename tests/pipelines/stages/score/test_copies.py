@@ -29,7 +29,7 @@ scores:
 duplicates: {cropped: {}}
 decide:
   rules:
-    - {name: copy, keep: NOT (perceptual_duplicate OR cropped_duplicate)}
+    - {name: duplicate, keep: NOT (perceptual_duplicate OR cropped_duplicate)}
     - {name: spam, keep: "caption IS DISTINCT FROM 'Buy it now.'"}
 captions: {operator: {engine: given}}
 documents: {level: 64, allow_no_text: true}
@@ -109,7 +109,7 @@ def test_charts_and_colour_variants_are_not_copies(run_starter):
         save(f"shirt_{seed}", draw_shirt(colour), "a shirt")
         save(f"chart_{seed}", draw_chart("bars", seed), "a chart")
     # None of the three shirts and three charts fails a rule against duplicates.
-    sql = "SELECT list_has_any(failed_rules, ['copy', 'crop', 'similar']) FROM results"
+    sql = "SELECT list_has_any(failed_rules, ['duplicate', 'crop', 'similar']) FROM results"
     assert nextscale.connect(run_starter()).sql(sql).fetchall() == [(False,)] * 6
 
 

@@ -26,7 +26,7 @@ EVENING = (
     "potatoes, talk about the harvest, and watch for shooting stars until it gets too cold to "
     "stay outside any longer."
 )
-COPY_RULE = {"decide.rules": [{"name": "copy", "keep": "NOT exact_duplicate"}]}
+COPY_RULE = {"decide.rules": [{"name": "duplicate", "keep": "NOT exact_duplicate"}]}
 CHEAP_CLIPS = {"frames.flow.method": "dis", "scores": [{"name": "s", "operators": ["clip_hash"]}]}
 
 
@@ -97,7 +97,7 @@ def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate, im
     write_rows(distinct_edits + copies)
     recipe, *_ = curate("pairs")
     kept = {(row["name"], None) for row in distinct_edits}
-    assert set(results(recipe)) == kept | {(row["name"], "copy") for row in copies}
+    assert set(results(recipe)) == kept | {(row["name"], "duplicate") for row in copies}
 
     # With another instruction, the smaller edit is no longer a copy.
     copies[1]["instruction"] = "Push it."
@@ -146,7 +146,12 @@ def test_the_longest_of_similar_texts_stays(curate, images, media):
         )
     recipe, *_ = curate(media)
     # Each result has the text's name, and the reason for its rejection or None.
-    assert results(recipe) == [("long", "copy"), ("long", None), ("other", None), ("short", "copy")]
+    assert results(recipe) == [
+        ("long", "duplicate"),
+        ("long", None),
+        ("other", None),
+        ("short", "duplicate"),
+    ]
 
 
 @pytest.mark.integration
@@ -161,7 +166,7 @@ def test_conversations_are_copies_only_if_texts_and_images_match(curate, images)
     write_rows([chat, *(chat | change for change in changes)])
     recipe, *_ = curate("conversations")
     # Both conversations `a` have the same bytes, so one is a copy. None means kept.
-    assert results(recipe) == [("a", "copy"), ("a", None), ("b", None), ("c", None)]
+    assert results(recipe) == [("a", "duplicate"), ("a", None), ("b", None), ("c", None)]
 
 
 @pytest.mark.integration
@@ -170,7 +175,7 @@ def test_equal_spans_of_equal_videos_are_exact_copies(curate, photo):
     shutil.copy("data/a.mp4", "data/b.mp4")
     write_video("other", ImageOps.flip(photo), 0, 12)
     _, reasons, _ = curate("videos", CHEAP_CLIPS | COPY_RULE | {"duplicates.exact": True})
-    copies = [key for key, reason in reasons.items() if reason == "copy"]
+    copies = [key for key, reason in reasons.items() if reason == "duplicate"]
     # Each of the three videos has two clips, and each span of `a` and `b` is kept once.
     assert [*reasons.values()].count(None) == 4
     assert len({key.removeprefix("a").removeprefix("b") for key in copies}) == 2
