@@ -19,7 +19,7 @@ ds = ray.data.read_binary_files(folder, include_paths=True, file_extensions=["jp
 ds = nextscale.add_ids(ds, key="path")
 ds = nextscale.score_images(ds, ["aesthetics", "topics"], encoder=siglip2)
 ds = ds.filter(expr=(col("aesthetic") > 3.9) | col("error").is_not_null())  # Errors are counted.
-ds = nextscale.resample(ds, {"share": 0.9})
+ds = nextscale.resample(ds, {})
 ds = nextscale.recaption_images(ds, server, encoder=siglip2)
 ds = nextscale.build_image_documents(ds, codes)
 ds = nextscale.extract_codes(ds, codes)  # With `num_gpus=1`, actors run the autoencoder.

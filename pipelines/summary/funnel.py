@@ -3,6 +3,7 @@
 DuckDB computes all aggregates, so that no table is loaded.
 """
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -244,7 +245,9 @@ def funnel_lines(steps: Sequence[tuple[str, int]]) -> list[str]:
     rows = []
     for step, count in steps:
         percentage = "" if step.startswith(NOT_SAMPLES) else f"{count / max(num_seen, 1):.1%}"
-        rows.append((step, f"{count:,}", percentage))
+        # The line's place below "selected" shows that a loss is a later one.
+        name = re.sub(r"^(failed|rejected) later ", r"\1 ", step)
+        rows.append((name, f"{count:,}", percentage))
     return text_table(("step", "count", "of seen"), rows)
 
 

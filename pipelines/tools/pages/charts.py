@@ -80,6 +80,7 @@ class BarChart(NamedTuple):
     bars: tuple[Bar, ...]
     cuts: tuple[tuple[float, str], ...]
     ticks: tuple[tuple[float, str], ...]
+    y_ticks: tuple[tuple[float, str], ...]  # Their labels are numbers of rows.
     note: str
 
 
@@ -265,14 +266,16 @@ def bar_chart(counted: Histogram, cuts: Sequence[float] = ()) -> BarChart:
         )
         bars.append(bar)
 
-    notes = [f"highest bar: {highest:,}"]
+    notes = []
     if counted.missing:
         notes.append(f"{counted.missing:,} without a value")
     if counted.num_beyond:
         notes.append(f"{counted.num_beyond:,} beyond the axis, counted in its outer bars")
 
     cut_lines = tuple((axis.place(cut), number(cut)) for cut in cuts)
-    return BarChart(tuple(bars), cut_lines, tuple(axis.ticks()), "; ".join(notes))
+    whole_counts = [count for count in _linear_ticks(0, highest, 3) if float(count).is_integer()]
+    y_ticks = tuple((round(HEIGHT * (1 - n / highest), 2), number(n)) for n in whole_counts)
+    return BarChart(tuple(bars), cut_lines, tuple(axis.ticks()), y_ticks, "; ".join(notes))
 
 
 def line_chart(series: Iterable[tuple[str, Sequence[tuple[float, float]]]]) -> LineChart | None:

@@ -54,15 +54,15 @@ from nextscale.pipelines.tools.reports.job_graph import stored_nodes
 from nextscale.pipelines.tools.reports.sections import RuleSection, Show, TokenSection
 from nextscale.pipelines.tools.reports.training_losses import training_sections
 
-SHEET_PREVIEWS = 24
+SHEET_PREVIEWS = 18
 EDGE_PREVIEWS = 6  # Number of examples on each side of a threshold.
 MAX_REASONS = 12
 MAX_FAILURES = 100
 FAILURES_PER_TYPE = 10
 MAX_GROUPS = 6  # Number of duplicate groups shown for each kind of deduplication.
 GROUP_PREVIEWS = 4
-RECONSTRUCTIONS = 6
-REWRITTEN_CAPTIONS = 6
+RECONSTRUCTIONS = 4
+REWRITTEN_CAPTIONS = 4
 MAX_CROP_PARTS = 16  # In a large dataset, only this many document parts are checked for crops.
 
 
@@ -303,6 +303,7 @@ def funnel_bars(steps: Sequence[tuple[str, float]]) -> list[FunnelBar]:
         if step.startswith(funnel.NOT_SAMPLES):
             continue
 
+        name = name.removeprefix("later ")  # The bar's place below "selected" shows this.
         if step.startswith(NOT_PACKED):
             kind = NOT_PACKED
             name = step.removeprefix(f"{NOT_PACKED} ")
@@ -362,7 +363,7 @@ def _contact_sheets(
                 f"ORDER BY {PICK_ORDER} LIMIT {SHEET_PREVIEWS}",
                 [reason],
             ).fetchall()
-            name = "kept" if reason is None else f"{title}: {reason}"
+            name = "kept" if reason is None else f"{title.removesuffix(' later')}: {reason}"
             sheets.append(Sheet(name, total, show([Choice(sample_id) for (sample_id,) in chosen])))
     return sheets
 

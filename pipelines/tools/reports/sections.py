@@ -56,6 +56,10 @@ class RuleSection(NamedTuple):
     num_missing: int  # Rows for which the rule's expression has no value.
     scores: list[ScoreChart]
 
+    @property
+    def num_rejected(self) -> int:
+        return self.num_rows - self.num_passed
+
 
 class CropSection(NamedTuple):
     """Documents in which cropping removed more than the fraction ``limit`` of an image."""
@@ -86,6 +90,7 @@ class RewrittenCaption(NamedTuple):
     preview: Preview
     given: str  # It is empty if the source has no caption.
     written: str
+    refusal: str  # The checks or the rule that the model's caption fails, or "".
 
 
 class TokenSection(NamedTuple):
@@ -266,17 +271,33 @@ def rewritten_captions(
     con: duckdb.DuckDBPyConnection, dataset: str, show: Show, limit: int
 ) -> list[RewrittenCaption]:
     """Return random samples whose caption a model has written, with the source's caption."""
+    # If the sample has fallen back to its given caption, the model's answer is only a variant.
     rows = con.execute(
-        "SELECT sample_id, coalesce(samples.caption, ''), captions.text "
-        "FROM captions JOIN samples USING (sample_id) "
-        "WHERE dataset = ? AND caption_model IS NOT NULL AND captions.error IS NULL "
-        f"AND captions.text IS DISTINCT FROM samples.caption ORDER BY {PICK_ORDER} LIMIT {limit}",
+        "SELECT sample_id, coalesce(samples.caption, ''), answer.text, answer.checks FROM ("
+        "  SELECT sample_id, if("
+        "    caption_model IS NOT NULL AND engine <> 'given', {'text': text, 'checks': checks},"
+        "    [{'text': v.text, 'checks': v.checks} FOR v IN variants"
+        "      IF len(v.checks) > 0 AND v.style IS DISTINCT FROM 'given'][1]"
+        "  ) AS answer FROM captions WHERE dataset = ? AND error IS NULL"
+        ") JOIN samples USING (sample_id) WHERE answer.text <> coalesce(samples.caption, '') "
+        f"ORDER BY {PICK_ORDER} LIMIT {limit}",
         [dataset],
     ).fetchall()
-    previews = show([Choice(sample_id) for sample_id, _, _ in rows]) if rows else []
+    if not rows:
+        return []
+
+    ids = [sample_id for sample_id, *_ in rows]
+    reasons = con.execute(
+        "SELECT sample_id, reason FROM results "
+        "WHERE dataset = ? AND status = 'rejected' AND sample_id IN (SELECT unnest(?))",
+        [dataset, ids],
+    ).fetchall()
+    previews = show([Choice(sample_id) for sample_id in ids])
     return [
-        RewrittenCaption(preview, given, written)
-        for preview, (_, given, written) in zip(previews, rows, strict=True)
+        RewrittenCaption(
+            preview, given, text, ", ".join(checks or ()) or dict(reasons).get(id_, "")
+        )
+        for preview, (id_, given, text, checks) in zip(previews, rows, strict=True)
     ]
 
 

@@ -96,6 +96,7 @@ class Tile(NamedTuple):
     preview: Preview
     override: Override | None  # The label `override`, which a run may not have applied yet.
     original: Preview | None  # The sample as whose copy this sample was rejected.
+    score: str  # The name and the value of one score, or "".
 
 
 class Filter(NamedTuple):
@@ -207,7 +208,7 @@ class Explorer:
             chosen = self._page_by_doubt(rows, selection)
         else:
             chosen = self._page_by_order(rows, selection)
-        tiles = self._make_tiles(chosen, labels)
+        tiles = self._make_tiles(chosen, labels, selection)
 
         # A large dataset's subset has all ids below a limit, which is random as ids are hashes. It
         # also has extra samples with rare outcomes, which must not enter the statistics.
@@ -230,7 +231,9 @@ class Explorer:
             "rule": self._rejection_rule(selection.where),
         }
 
-    def _make_tiles(self, chosen: list[Choice], labels: Mapping[str, bool]) -> list[Tile]:
+    def _make_tiles(
+        self, chosen: list[Choice], labels: Mapping[str, bool], selection: GridQuery
+    ) -> list[Tile]:
         """Return the preview, outcome and label of each chosen sample that the database has."""
         ids = [choice.sample_id for choice in chosen]
         rows = self._con.execute(
@@ -252,6 +255,7 @@ class Explorer:
         }
         originals = {id_: by_id[original] for id_, original in original_ids.items()}
         overrides = load_override_labels(recipe)
+        scores = self._describe_scores(ids, selection)
         return [
             Tile(
                 id_,
@@ -260,9 +264,39 @@ class Explorer:
                 by_id[id_],
                 overrides.get(id_),
                 originals.get(id_),
+                scores[id_],
             )
             for id_ in ids
             if id_ in outcomes
+        ]
+
+    def _describe_scores(self, ids: list[str], selection: GridQuery) -> dict[str, str]:
+        """Return the name and the value of the most relevant score of each sample.
+
+        This is the score that the query mentions last, or else one of the rule that has rejected
+        the sample, or else the aesthetic score, or else one of any rule.
+        """
+        names = self._score_names
+        columns = ", ".join(["sample_id", "reason", *map(quote, names)])
+        query = f"SELECT {columns} FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
+        rules = {rule.name: rule.expression for rule in self.recipe.decide.rules}
+        asked = re.findall(r"\w+", f"{selection.where} {selection.order}")[::-1]
+        descriptions = {}
+        for sample_id, reason, *values in self._con.execute(query, [ids]).fetchall():
+            known = {n: value for n, value in zip(names, values, strict=True) if value is not None}
+            others = " ".join([rules.get(reason, ""), "aesthetic", *rules.values()])
+            words = [*asked, *re.findall(r"\w+", others)]
+            name = next((word for word in words if word in known), None)
+            descriptions[sample_id] = f"{name} {_format_sort_value(known[name])}" if name else ""
+        return descriptions
+
+    @property
+    def _score_names(self) -> list[str]:
+        """The numeric columns that get a histogram."""
+        return [
+            field.name
+            for field in self.columns
+            if pa.types.is_floating(field.type) or field.name in ("width", "height")
         ]
 
     def _page_by_similarity(self, rows: str, selection: GridQuery) -> list[Choice]:
@@ -316,11 +350,7 @@ class Explorer:
 
         Columns that the user's query or the recipe's rules mention come first.
         """
-        names = [
-            field.name
-            for field in self.columns
-            if pa.types.is_floating(field.type) or field.name in ("width", "height")
-        ]
+        names = self._score_names
         rules = " ".join(rule.expression for rule in self.recipe.decide.rules)
         words = re.findall(r"\w+", f"{selection.where} {selection.order} {selection.label} {rules}")
         names.sort(key=lambda name: words.index(name) if name in words else len(words))

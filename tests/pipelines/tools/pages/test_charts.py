@@ -66,9 +66,8 @@ def test_bars_are_stacked_and_cuts_have_positions() -> None:
     # The cut at 1.5 is in the middle of the axis from 0 to 3.
     assert chart.cuts == ((WIDTH / 2, "1.5"),)
     assert first_bar.title == "0 to 1: 2 pass, 2 fail"
-    assert chart.note == (
-        "highest bar: 4; 3 without a value; 1 beyond the axis, counted in its outer bars"
-    )
+    assert chart.y_ticks[::2] == ((HEIGHT, "0"), (HEIGHT / 2, "2"), (0, "4"))
+    assert chart.note == "3 without a value; 1 beyond the axis, counted in its outer bars"
 
 
 def test_lines_share_their_axes_and_are_downsampled() -> None:

@@ -2,7 +2,6 @@
 
 import base64
 import io
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from html.parser import HTMLParser
@@ -22,10 +21,13 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary import funnel
 from nextscale.pipelines.summary.subset import Subset
 from nextscale.pipelines.tools.reports import report as reporting
 from nextscale.pipelines.tools.reports.report import funnel_bars, write_report
+from tests.chat_server import chat_server, completion
+from tests.pipelines.small_tables import make_recipe, png, write_table
 
 VOID = {"meta", "img"}
 
@@ -181,7 +183,7 @@ def test_rules_on_captions_and_duplicates_are_shown(
     }
     rejected_keys = {key for key, reason in reasons.items() if reason == "short"}
     assert "coffee.png" in rejected_keys
-    total, keys = sheets["rejected later: short"]
+    total, keys = sheets["rejected: short"]
     assert (total, set(keys)) == (len(rejected_keys), rejected_keys)
     too_small_keys = sheets["not packed: documents:too_small_for_level"][1]
     assert not rejected_keys & set(sheets["kept"][1])
@@ -215,7 +217,7 @@ def test_the_report_has_sections_on_tokens_and_packs(
 ) -> None:
     write_tokens(curated)
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
-    for word in ("tokens/mixed-256", "positions per document", "text_too_long", "Packs"):
+    for word in ("tokens/mixed-256", "tokens per document", "text_too_long", "Packs"):
         assert word in page.texts
     # The packs of `write_tokens` have about 4,000 of 5,000 tokens, which is 80%.
     for word in ("1 over_token_cap", "80.0%", "fixed_compute", "cost per pack / budget"):
@@ -286,7 +288,7 @@ def test_an_empty_dataset_has_a_funnel() -> None:
 def test_the_page_counts_what_the_funnel_counts(curated_once: Recipe, report: Path) -> None:
     text = report.read_text(encoding="utf-8")
     num_seen = dict(funnel.funnel(curated_once.storage, curated_once.dataset))["seen"]
-    assert re.search(rf"<b>{num_seen}</b><span class=\"soft\">samples seen", text)
+    assert f"of {num_seen} samples pass the rules" in text
 
 
 @pytest.mark.integration
@@ -318,3 +320,25 @@ def test_clips_have_a_page_of_filmstrips(
     write_frames(curated, ["object", "static"], {kept_id: size_error})
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
     assert "not packed: frames:too_small_for_level" in page.texts
+
+
+@pytest.mark.parametrize("given", ["A pattern of squares.", None])
+def test_a_refused_caption_is_marked_also_if_the_given_one_replaces_it(
+    tmp_path, monkeypatch, given
+):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    write_table("a.parquet", [{"image": png(n), "caption": given, "n": n} for n in range(2)])
+    answers = ["Many small coloured squares form a grid.", "I am sorry, I cannot see any image."]
+
+    def respond(request):
+        prompt = request["messages"][-1]["content"][-1]["text"]
+        return 200, completion(answers[prompt.endswith("1")])
+
+    with chat_server(respond) as url:
+        operator = {"engine": "openai", "base_url": url, "model": "m", "prompt": "See {metadata.n}"}
+        recipe = make_recipe("image", {"kind": "parquet"}, captions={"operator": operator})
+        curate(recipe)
+    page = Path(write_report(recipe)).read_text()
+    assert f'<td class="data">{answers[0]}</td>' in page
+    assert f'<b class="refused">refused: refusal</b> {answers[1]}' in page

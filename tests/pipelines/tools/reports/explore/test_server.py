@@ -100,6 +100,13 @@ def test_conditions_and_histograms_filter_the_grid(page, recipe):
         < total_before
     )
 
+    # Each tile shows its own value of the score whose bar was clicked.
+    widths = dict(query(recipe, "SELECT sample_id, width FROM scores"))
+    for tile in page.locator("#grid figure").all():
+        assert (
+            tile.locator(".score").inner_text() == f"width {widths[tile.get_attribute('data-id')]}"
+        )
+
     # The copied rule rejects exactly the shown samples.
     show(page, "width > 500")
     page.click("#copy")
@@ -108,6 +115,28 @@ def test_conditions_and_histograms_filter_the_grid(page, recipe):
     assert query(recipe, f"SELECT count(*) FROM scores WHERE NOT ({rule['keep']})") == [
         (total(page),)
     ]
+
+
+@pytest.mark.integration
+def test_the_report_is_short_and_folds_the_rules_that_reject_nothing(
+    page, photos, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    add_shapes(range(27))
+    add_photos(photos)
+    rules = [{"name": f"idle{number}", "keep": f"width > {number}"} for number in range(12)]
+    rules += [{"name": "wide", "keep": "width < 600"}, {"name": "high", "keep": "height < 500"}]
+    page.set_viewport_size({"width": 1280, "height": 900})
+    page.goto(Path(write_report(curate_scenes(decide={"rules": rules}))).as_uri())
+    assert page.evaluate("document.documentElement.scrollHeight") < 4 * 900
+    expect(page.locator("#stages a").first).to_contain_text("of 36 samples pass the rules")
+
+    assert page.locator(".rule h3:visible").all_inner_texts() == ["wide", "high"]
+    [chart] = page.locator(".rule svg:visible").all()
+    assert chart.locator(".title").all_text_contents() == ["count", "width"]
+    assert chart.locator(".y-axis text").first.text_content() == "0"
+    page.click("#idle-rules > summary")
+    assert page.locator(".rule h3:visible").count() == 14
 
 
 @pytest.mark.integration
