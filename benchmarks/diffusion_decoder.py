@@ -11,7 +11,7 @@ and by the diffusion decoder. LPIPS 0.1 reads AlexNet, which torchvision downloa
 network connection, put ``alexnet-owt-7be5be79.pth`` into ``$TORCH_HOME/hub/checkpoints``.
 FOLDER/decoder contains each image next to both reconstructions.
 
-BENCHMARKS.md uses these changes, where RESNET is model.safetensors of timm/resnet50.a1_in1k:
+training.md uses these changes, where RESNET is model.safetensors of timm/resnet50.a1_in1k:
 
     steps=500 batch_size=4 parts_per_image=2 part_size=96 learning_rate=2e-3 warmup_steps=20
     "decoder={channels: [32], num_layers: 1, one_step: true, start_noise: 0.05}"

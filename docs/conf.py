@@ -11,6 +11,7 @@ root_doc = "docs/index"
 include_patterns = [
     "docs/**",
     "*.md",
+    "benchmarks/**.md",
     "*/weights/README.md",
     "findings/README.md",
     "lab/README.md",

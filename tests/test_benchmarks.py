@@ -466,8 +466,9 @@ def test_pages_only_cite_benchmarks_that_exist() -> None:
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     cited = set(re.findall(r"(?:-m |`)benchmarks\.([a-z_]+)", text))
 
-    # BENCHMARKS.md names a benchmark at the start of its paragraph, or with its arguments.
-    results = (ROOT / "BENCHMARKS.md").read_text(encoding="utf-8")
+    # The results name a benchmark at the start of its paragraph, or with its arguments.
+    result_pages = [ROOT / "BENCHMARKS.md", *ROOT.glob("benchmarks/**/*.md")]
+    results = "\n".join(page.read_text(encoding="utf-8") for page in result_pages)
     cited.update(re.findall(r"^`(\w+)", results, re.MULTILINE))
     cited.update(re.findall(r"(?<= )`([a-z_]+) (?:[a-z]+ )?[A-Z\d]", results))
     programs_and_operators = {"make", "pytest", "signature"}

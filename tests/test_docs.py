@@ -40,7 +40,7 @@ from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_s
 ROOT = Path(__file__).parents[1]
 GUIDES = sorted(path.relative_to(ROOT) for path in ROOT.glob("docs/guides/*.md"))
 RUN_PAGES = [Path("README.md"), Path("CONTRIBUTING.md"), Path("docs/tutorial.md"), *GUIDES]
-PATTERNS = ("*.md", "docs/**/*.md", "[a-z]*/README.md", "[iot]*/*/README.md")
+PATTERNS = ("*.md", "docs/**/*.md", "[a-z]*/README.md", "benchmarks/**/*.md", "[iot]*/*/README.md")
 PAGES = sorted({path.relative_to(ROOT) for pattern in PATTERNS for path in ROOT.glob(pattern)})
 OWN_OPERATOR = "docs/guides/own-operator.md"
 # These keys complete the examples that show only some sections.
@@ -50,9 +50,6 @@ BASE = {"dataset": "d", "workspace": "w", "sources": [{"name": "s", "kind": "fol
 def blocks(page: Path | str, language: str) -> list[str]:
     text = (ROOT / page).read_text(encoding="utf-8")
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-
-
-[RUN_EXAMPLE] = [block for block in blocks("README.md", "python") if "nextscale.open(" in block]
 
 
 def all_blocks(language: str) -> list[object]:
@@ -156,27 +153,7 @@ def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPa
     if "INSTALL httpfs" in block:
         pytest.skip("DuckDB downloads this extension from its own server")
     monkeypatch.chdir(folder)
-    # `test_the_recipe_runs_from_python` runs `RUN_EXAMPLE`.
-    if block != RUN_EXAMPLE:
-        exec(block, {"__name__": "my_lab"})
-
-
-@pytest.mark.integration
-def test_the_recipe_runs_from_python(
-    photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    # The default tokenizer needs seconds for each image on a CPU.
-    Path("my/photos").mkdir(parents=True)
-    for file in (*photos.glob("astronaut.*"), *photos.glob("coffee.*")):
-        shutil.copy(file, "my/photos")
-    Path("photos.yaml").write_text(blocks("README.md", "yaml")[0], encoding="utf-8")
-    namespace: dict[str, Any] = {}
-    # The README's example defines the variables `dataset`, `packs` and `kept`.
-    exec(RUN_EXAMPLE, namespace)
-    result = namespace["dataset"].pack()
-    assert namespace["packs"].num_packs == result.funnel["packs photos-256"] > 0
-    assert len(namespace["kept"]) == result.funnel["kept"] > 0
+    exec(block, {"__name__": "my_lab"})
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:

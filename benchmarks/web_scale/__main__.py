@@ -47,7 +47,7 @@ PHASES = ("samples", "scores", "frames", "captions", "documents", "tokens")
 KEPT_STEPS = ("frames", "captions", "caption_decisions", "documents", "tokens", "packs")
 PIXEL_STEPS = ("scores", "captions", "documents", "tokens")
 # How often the measured time per row is needed for all images. The perceptual search grows with the
-# power 1.3 (see BENCHMARKS.md). A row compares at most 4 thumbnails, and about 2 in these runs.
+# power 1.3 (see ../curation.md). A row compares at most 4 thumbnails, and about 2 in these runs.
 GROWTH = {"perceptual": 20, "cropped": 2}
 DIMENSIONS = 768
 Run = dict[str, Any]

@@ -1,6 +1,6 @@
 """Default thresholds for each encoder, because similarities have a different scale in each model.
 
-``python -m benchmarks.encoder_thresholds`` measures them, and BENCHMARKS.md has its results.
+``python -m benchmarks.encoder_thresholds`` measures them, with results in benchmarks/curation.md.
 """
 
 from pathlib import Path

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -76,7 +77,7 @@ class Command(subprocess.Popen):
     def __init__(self, folder: Path, line: str, prefix: Sequence[str] = (), **variables: str):
         descriptor, name = mkstemp(".log", dir=folder)
         self.log = Path(name)
-        command = [*prefix, sys.executable, "-m", "nextscale", *line.split()]
+        command = [*prefix, sys.executable, "-m", "nextscale", *shlex.split(line)]
         with open(descriptor, "w") as log:
             super().__init__(
                 command, cwd=folder, env=os.environ | variables, stdout=log, stderr=log

@@ -7,6 +7,7 @@ No line of the recipe is edited.
 import io
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -92,24 +93,20 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     bucket, ray_address, smolvlm, tmp_path
 ):
     write_shards(bucket)
-    workspace = "workspace=s3://bucket/workspace"
-
-    def run(line: str, server: str = "", options: str = "") -> str:
-        """Run a command of the README with this test's addresses, and return its output."""
-        assert f"nextscale {line}" in README.read_text()
-        line = line.replace("s3://bucket", bucket.root).replace(
-            "--ray auto", f"--ray {ray_address}"
-        )
-        line = line.replace("http://localhost:8000/v1", server)
-        command = Command(tmp_path, f"{line} {options.replace('s3://bucket', bucket.root)}")
-        command.finish()
-        return command.log.read_text()
-
+    outputs = []
     with serve_llama_cpp(smolvlm) as server:
-        run("init images s3://bucket/tars --paper --server http://localhost:8000/v1", server)
-        assert "The longest step was" in run(f"pack images.yaml {workspace} --ray auto")
-    assert "packs/images-256" in run(f"status images.yaml {workspace}")
-    run("train images.yaml", options=f"{workspace} train.steps=1")
+        # Only the addresses differ from the printed commands.
+        for printed in re.findall(r"(?m)^nextscale (.*?)(?: +#.*)?$", README.read_text()):
+            line = printed.replace("s3://bucket", bucket.root)
+            line = line.replace("http://localhost:8000/v1", server)
+            command = Command(tmp_path, line.replace("--ray auto", f"--ray {ray_address}"))
+            command.finish()
+            outputs.append(command.log.read_text())
+    _, first_run, second_run, status, *_ = outputs
+    assert "The longest step was" in first_run
+    assert "The longest step was" not in second_run
+    assert "packs/images-256" in status
+    assert not (tmp_path / "workspace/images/samples").exists()
 
     with nextscale.connect(bucket.path("workspace")) as con:
         results = con.sql("SELECT sample_id, status, caption FROM results").fetchall()

@@ -1,6 +1,6 @@
 """Costs that a sample cannot show, because the fixed costs of a table hide them.
 
-The times and sizes are from BENCHMARKS.md. Requests were counted on an S3 server, and
+The times and sizes are from benchmarks/*.md. Requests were counted on an S3 server, and
 `test_estimate.py` compares them with a whole run. Every `Floats` value in this module has the shape
 [1 + REPLICATES]: an estimate, followed by its bootstrap replicates.
 """
