@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from textwrap import shorten
 from typing import Any
 
@@ -143,28 +143,37 @@ def _download(hub_id: str, commit: str, any_of: tuple[str, ...], also: tuple[str
 
     The local cache is tried first, so that a complete download needs no further request.
     """
-    from huggingface_hub import model_info, snapshot_download
+    from huggingface_hub import list_repo_files, snapshot_download
 
     # The hub's `*` also matches files in subfolders. They are ignored unless `any_of` names one.
     ignored = None if "/" in any_of[0] else "*/*"
-    with explain_download(f"{hub_id}@{commit}"):
-        for is_offline in (True, False):
-            cache_misses = (FileNotFoundError,) if is_offline else ()
-            for pattern in any_of:
-                with suppress(*cache_misses):
-                    path = snapshot_download(
-                        hub_id,
-                        revision=commit,
-                        local_files_only=is_offline,
-                        allow_patterns=[*also, pattern],
-                        ignore_patterns=ignored,
-                    )
-                    if _matching_files(Path(path), pattern):
-                        return Path(path)
 
-        # If the hub is unreachable, `snapshot_download` silently returns a partial snapshot. This
-        # request then fails, so that an outage is not reported as missing files.
-        model_info(hub_id, revision=commit)
+    def fetch(pattern: str, *, is_offline: bool) -> Path:
+        path = snapshot_download(
+            hub_id,
+            revision=commit,
+            local_files_only=is_offline,
+            allow_patterns=[*also, pattern],
+            ignore_patterns=ignored,
+        )
+        return Path(path)
+
+    with explain_download(f"{hub_id}@{commit}"):
+        for pattern in any_of:
+            with suppress(FileNotFoundError):
+                folder = fetch(pattern, is_offline=True)
+                if _matching_files(folder, pattern):
+                    return folder
+
+        # A download of a pattern without files would show progress bars. It would also hide an
+        # outage, in which `snapshot_download` silently returns a partial snapshot.
+        names = list_repo_files(hub_id, revision=commit)
+        for pattern in any_of:
+            if any(PurePosixPath("/", name).match(f"/{pattern}") for name in names):
+                folder = fetch(pattern, is_offline=False)
+                if not _matching_files(folder, pattern):
+                    raise ConnectionError("the download has stopped early")
+                return folder
     raise _missing_files_error(hub_id, any_of)
 
 
