@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from importlib import metadata
 from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, ClassVar, Literal
@@ -24,7 +25,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.networks.devices import check_device, choose_dtype
 from nextscale.infra.networks.hub import Checkpoint, explain_loading, find_checkpoint
-from nextscale.infra.networks.memory import cache_models
+from nextscale.infra.networks.memory import cache_models, file_stamp
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
@@ -42,6 +43,7 @@ TokenIds = NDArray[np.int64]
 # CLIP's factor from cosines to logits (A. Radford et al., arXiv:2103.00020). SigLIP's is similar.
 LOGIT_SCALE = 100.0
 _DEFAULT_ROWS = (2, 32)  # Default batch sizes on a CPU and on a GPU.
+_LIBRARIES = ("torch", "transformers", "open_clip_torch")  # These load the encoders.
 _TEXT_BOUNDARIES = (r"[.!?]\s|[。！？\n]", r"\s", ".")  # Sentences, words and characters.
 
 
@@ -117,10 +119,23 @@ class ImageFeatures:
         return 2.0 if self.checkpoint is None else self.checkpoint.size_gb
 
     def prepare(self) -> None:
-        """Download the model, and check that it can be loaded."""
-        if self.checkpoint is not None:
+        """Download the model, and check that it can be loaded.
+
+        The check takes up to half a minute, so it is only repeated for other files or libraries.
+        """
+        if self.checkpoint is None:
+            self._load_checked(is_text=False)
+            return
+
+        files = sorted(file for file in self.checkpoint.download().glob("*") if file.is_file())
+        stamps = [f"{file} {file_stamp(file)}" for file in files]
+        versions = map(metadata.version, _LIBRARIES)
+        marker = f"checked-{digest(self.pretrained, *stamps, *versions)}"
+        if not _cache().exists(marker):
             self.checkpoint.check()
-        self._load_checked(is_text=False)
+            self._load_checked(is_text=False)
+            with suppress(OSError):  # The cache may be read-only.
+                _cache().write(marker, b"")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         return self.infer(batch, self.preprocess(batch))
@@ -200,10 +215,8 @@ class ImageFeatures:
 
         Once the prompts are cached, workers do not have to load or run the text encoder.
         """
-        from huggingface_hub import constants
-
         cache_key = digest(str(self.version), self.identity, *prompts)
-        cache = Storage(f"{constants.HF_ASSETS_CACHE}/nextscale")
+        cache = _cache()
         file = f"prompts-{cache_key}.npy"
         with suppress(OSError):
             return np.load(io.BytesIO(cache.read(file)))
@@ -250,11 +263,13 @@ class ImageFeatures:
 
     def _load(self, is_text: bool, device: str, precision: str) -> Network:
         """Load the text or image tower with open_clip or transformers, as its format requires."""
-        from nextscale.operators.models import open_clip_model, transformers_encoder
+        from nextscale.operators.models import transformers_encoder
 
         dtype = choose_dtype(precision, device)
         source = self._source()
         if isinstance(source, str):
+            from nextscale.operators.models import open_clip_model  # The import takes seconds.
+
             towers = open_clip_model.load_open_clip(
                 source, self.pretrained, device, dtype, self.identity
             )
@@ -274,6 +289,13 @@ class ImageFeatures:
         return folder if model_type(folder) else f"local-dir:{folder}"
 
 
+def _cache() -> Storage:
+    """Return this machine's folder for what is derived from a model."""
+    from huggingface_hub import constants
+
+    return Storage(f"{constants.HF_ASSETS_CACHE}/nextscale")
+
+
 @cache_models(4)
 def _load_once(encoder: ImageFeatures, is_text: bool, device: str, _identity: str) -> Network:
     """Load a tower once per process. ``_identity`` invalidates the cache if its files change."""
@@ -283,12 +305,14 @@ def _load_once(encoder: ImageFeatures, is_text: bool, device: str, _identity: st
 @cache_models(4)
 def _load_input(encoder: ImageFeatures, is_text: bool, _identity: str) -> Callable[[Any], Any]:
     """Load an encoder's tokenizer or image processor. ``_identity`` is only a cache key."""
-    from nextscale.operators.models import open_clip_model, transformers_encoder
+    from nextscale.operators.models import transformers_encoder
 
     source = encoder._source()
-    if isinstance(source, str) and is_text:
-        return open_clip_model.load_text_input(source)
     if isinstance(source, str):
+        from nextscale.operators.models import open_clip_model  # The import takes seconds.
+
+        if is_text:
+            return open_clip_model.load_text_input(source)
         return open_clip_model.load_image_input(source, encoder.pretrained)
     if is_text:
         return transformers_encoder.load_text_input(source)

@@ -1,5 +1,7 @@
 """Encoders give the features of transformers, for published SigLIP 2 and small random models."""
 
+from unittest.mock import patch
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -61,7 +63,10 @@ def test_each_architecture_gives_the_same_features_as_transformers(
         with pytest.raises(ConfigError, match="needs a text encoder"):
             CaptionSimilarity(encoder).prepare()
 
-    # A damaged configuration file is reported.
+    # A model that has passed its check is not loaded again, until one of its files changes.
+    encoder.prepare()
+    with patch.object(ImageFeatures, "_load", side_effect=AssertionError):
+        encoder.prepare()
     (tmp_path / "preprocessor_config.json").write_text("{")
     with pytest.raises(ConfigError, match="copy or download it again"):
         encoder.prepare()
