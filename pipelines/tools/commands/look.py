@@ -127,7 +127,11 @@ def report(
     else:
         from nextscale.pipelines.tools.reports.report import write_report
 
-        print(write_report(dataset, output, exact))
+        print("counting the samples, and drawing thumbnails and reconstructions", file=sys.stderr)
+        page = write_report(dataset, output, exact)
+        print(page)
+        if "://" in page:
+            print("To open it, download it, or write a local file with -o", file=sys.stderr)
         print_next("explore", recipe, overrides=overrides)
 
 
