@@ -32,7 +32,8 @@ texts:
 chats: {hold_out: 0.02, tokenize.operator.vocabulary: *language_model}
 clips:
   hold_out: 0.15
-  transitions.operator: {engine: transformers, model: HuggingFaceTB/SmolVLM-256M-Instruct, max_tokens: 32}
+  # Between two frames, SmolVLM only repeats its prompt, which the checks reject.
+  transitions.operator: {engine: given}
   decide.rules.small.keep: least(width, height) >= 256
   # The best 30% of seven clips are two pans, whose frames show no change. So no clip is ranked out.
   decide.rules.clarity.top: 1.0

@@ -138,12 +138,12 @@ def test_the_advice_for_images_in_another_folder_works(tmp_path, monkeypatch, fi
     assert init("conversations").sources[0].image_folder == "pictures"
 
     # Without the setting, there are no documents, and the summary names the setting.
-    recipe = nextscale.load_recipe("chats.yaml", ["sources.mine.image_folder=''"])
+    recipe = nextscale.load_recipe("chats.yaml", ["sources.chats.image_folder=''"])
     assert curate_here(recipe).num_rows == 0
     assert "`image_folder`" in "".join(loss_lines(recipe))
 
     # With the setting, all conversations become documents.
-    recipe = nextscale.load_recipe("chats.yaml", ["sources.mine.image_folder=./pictures"])
+    recipe = nextscale.load_recipe("chats.yaml", ["sources.chats.image_folder=./pictures"])
     assert render(recipe, curate_here(recipe)) == sorted(RENDERED)
 
 

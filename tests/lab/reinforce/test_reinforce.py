@@ -144,7 +144,7 @@ def test_a_prompt_is_the_part_of_a_training_document_before_its_first_target(
         ([b"in", b"in", "Merge."], (32, 64)),
         (["One", " cat."], None),
     ]
-    with pytest.raises(ConfigError, match="has input images of level 64, but level is 128"):
+    with pytest.raises(ConfigError, match="has inputs of resolution 64, but level is 128"):
         Prompts([table], 128)
     with pytest.raises(ConfigError, match="has no training document with a text"):
         Prompts([save_table(storage, "documents/captions", rows[1:2], DOCUMENTS)], 64)

@@ -250,7 +250,7 @@ def test_clips_that_do_not_fit_the_level_keep_frames_for_their_captions() -> Non
     assert result["num_kept"].to_pylist() == [3, 1]
     assert Image.open(io.BytesIO(result["candidates"][0][0]["image"].as_py())).size == (256, 256)
     assert result["error"][0].as_py()["type"] == "too_small_for_level"
-    assert "256x256 is below 512x512 of level 512" in result["error"][0].as_py()["message"]
+    assert "256x256 is below 512x512 of resolution 512" in result["error"][0].as_py()["message"]
 
     # A frame of 1400 x 128 pixels would lose more than 20% by cropping.
     elongated = selection(flow=flow, max_cropped=0.2)(

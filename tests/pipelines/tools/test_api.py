@@ -233,7 +233,7 @@ def test_the_example_notebook_runs_and_shows_the_expected_results(tmp_path):
     # The notebook prints its progress, and no warnings except those about tqdm.
     streams = [out for cell in cells for out in cell.outputs if out.output_type == "stream"]
     assert not [out.text for out in streams if out.name == "stderr" and "tqdm" not in out.text]
-    assert any("scores/mine/models" in out.text for out in streams)
+    assert any("/models" in out.text for out in streams)
 
     # This returns the last output of the first cell that contains `code`.
     def shown(code, kind="text/html"):

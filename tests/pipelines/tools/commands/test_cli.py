@@ -265,7 +265,8 @@ def test_a_recipe_can_be_given_in_place_of_its_workspace_or_packs(capsys, recipe
     assert main(["sql", "SELECT 1", "-w", path]) == 0
 
     # `find_packs` returns the name and workspace of packs. Either argument may be a recipe.
-    assert find_packs(path, "elsewhere") == ("photos-256", str(tmp_path / "workspace"))
+    assert find_packs(path, None) == ("photos-256", str(tmp_path / "workspace"))
+    assert find_packs(path, "elsewhere") == ("photos-256", "elsewhere")
     assert find_packs("a", path) == ("a", str(tmp_path / "workspace"))
 
     # A mixture has its own name and workspace.

@@ -54,8 +54,8 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
         recipe = load_recipe(f"{media}.yaml")
         assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, str(tmp_path / path))
         assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
-        # The recipe names its source "mine", and finds files in it.
-        assert check(recipe).listings["mine"]
+        # The recipe names its source after its file, and finds files in it.
+        assert check(recipe).listings[recipe.dataset]
         # `--offline` selects the bundled tokenizer.
         assert recipe.tokenizer == Nextscale()
 
@@ -79,10 +79,10 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     assert "0 of 1 images have a caption: the others are kept without text" in notes
     assert "curate 'my images.yaml'" in next_steps
 
-    # The recipe keeps images without text, and finds files in its source "mine".
+    # The recipe keeps images without text, and finds files in its source.
     recipe = load_recipe("my images.yaml")
     assert recipe.documents.allow_no_text
-    assert check(recipe).listings["mine"]
+    assert check(recipe).listings[recipe.dataset]
 
 
 def uncomment_training(text):
