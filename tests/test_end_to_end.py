@@ -105,9 +105,10 @@ def test_the_summary_of_the_demo_agrees_with_the_funnel_and_its_pages_exist(reci
 def test_a_second_run_computes_nothing(recipe, capsys):
     hashes_before = contents(recipe.storage)
     run(recipe)
-    # The summary's indented lines list the tables, the rejections, and finally the checkpoints.
+    # The summary's indented lines list the tables, the losses, and finally the checkpoints.
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  ")]
-    *table_lines, checkpoint_line = (line for line in lines if not line.startswith("  rejected "))
+    losses = ("  rejected ", "  failed ", "  lost ", "  resampling ")
+    *table_lines, checkpoint_line = (line for line in lines if not line.startswith(losses))
     assert table_lines
     assert all("up to date" in line for line in table_lines)
     assert "checkpoints" in checkpoint_line

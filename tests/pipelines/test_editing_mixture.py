@@ -111,6 +111,9 @@ def overrides(root: Path, workspace: Path, judge_url: str) -> list[str]:
     return [
         f"workspace={workspace}",
         *(f"sources.{name}.path={root / name}" for name in EDITS),
+        # These synthetic edits already have their outputs. test_generate_edits.py creates some.
+        "sources.synthetic.columns={images: [input, output], instruction: instruction}",
+        "generate=null",
         "downloads.operator={allow_private: true}",
         "scores.judge.operators=[{use: judge, prompt: judge_edit.txt, model: m, "
         f"images: [input_image, image], base_url: '{judge_url}'}}]",

@@ -133,7 +133,9 @@ def check_hashes(storage: Storage, tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_a_killed_actor_repeats_at_most_one_unit(tmp_path: Path) -> None:
+def test_a_killed_actor_repeats_at_most_one_unit(tmp_path: Path, monkeypatch) -> None:
+    # As with units of the usual size, each fills a block. Smaller ones are repeated together.
+    monkeypatch.setattr("nextscale.pipelines.engine.on_ray.BLOCK_ROWS", 2)
     log = tmp_path / "log"
     storage = Storage(str(tmp_path / "ws"))
     log.touch()

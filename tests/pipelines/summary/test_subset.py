@@ -140,9 +140,9 @@ def test_commands_only_read_the_summary(large, first_run):
     # Each of the 4 files has a damaged line. Only the 3 large files have a text number 295.
     assert "996 checked, 3 fail" in page
     assert "3 of 3</span>" in page
-    # A contact sheet shows 24 samples.
-    assert f"24 of {steps['kept']}<" in page
-    assert f"24 of {steps['rejected balance']}<" in page
+    # A contact sheet shows 18 samples.
+    assert f"18 of {steps['kept']}<" in page
+    assert f"18 of {steps['rejected balance']}<" in page
     # The 4 files have 3 copies each of the same text, and a group shows 4 of its samples.
     assert "12 samples, 4 of them shown" in page
 

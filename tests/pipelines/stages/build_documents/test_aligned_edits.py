@@ -102,7 +102,9 @@ def test_documents_stay_shifted_without_alignment_or_for_subject_tasks(edits, se
 
 def test_the_papers_recipe_also_sends_zoom_and_brightness_edits_to_the_judge(edits):
     paper = yaml.safe_load((Path(recipes.__file__).parent / "built_in/edits.yaml").read_text())
-    # The last score group is the judge. Its gate must select all five kept pairs.
-    gate = paper["scores"][-1]["gate"]
-    judged = edits.sql(f"SELECT caption FROM results WHERE status = 'kept' AND ({gate})")
+    # The judge gets the pairs that pass the rules. Those for the alignment must keep all five.
+    assert paper["scores"][-1]["gate"] == "rules"
+    rules = {rule["name"]: rule["keep"] for rule in paper["decide"]["rules"]}
+    gate = " AND ".join(f"({rules[name]})" for name in ("not_aligned", "distorted", "unchanged"))
+    judged = edits.sql(f"SELECT caption FROM results WHERE status = 'kept' AND {gate}")
     assert set(judged.caption) == {"local", "stretched", "shifted", "more sun", "zoom in"}

@@ -110,7 +110,7 @@ def test_the_starter_drops_its_models_wrong_caption_of_a_real_clip(assets, tmp_p
         with catalog.connect(load_recipe("videos.yaml").storage) as con:
             return con.sql("SELECT text, transitions FROM captions").fetchall()
 
-    [(text, transitions)] = write_texts("transitions.operator.caption_encoder=null")
+    [(text, transitions)] = write_texts("transitions.operator.min_match=null")
     assert "flower" in text
     assert "purple petals" in text
     assert transitions == []

@@ -159,7 +159,7 @@ def test_the_views_match_the_model_inputs_on_two_ranks_and_after_resuming_on_one
 
     # A reader lists the same packs for the second epoch as the trace has recorded.
     stream = PackStream(
-        open_packs(storage.path(TABLE)), num_ranks=2, micro_steps=2, epoch=1, seed=3
+        open_packs(storage.path(TABLE)), rank=0, num_ranks=2, micro_steps=2, epoch=1, seed=3
     )
     listed_steps = stream.list_steps(first_step=stream.num_steps + 1).to_pylist()
     recorded_steps = query(

@@ -155,7 +155,9 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
     assert sorted(shots) == [list(range(37)), list(range(49, 90))]
 
     # Curating the export gives the same texts and nearly the same images.
-    starter = create_recipe("videos", str(tmp_path / "export"), tmp_path / "r.yaml", offline=True)
+    starter = create_recipe(
+        "videos", str(tmp_path / "export"), tmp_path / "mine.yaml", offline=True
+    )
     reimported = curate("again", tmp_path / "export")
     [source] = load_recipe(str(starter.path)).sources
     assert source.identity == reimported.sources[0].identity

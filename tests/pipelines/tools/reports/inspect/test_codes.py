@@ -191,8 +191,8 @@ def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.Mon
     )
     shown_db = [float(value) for value in re.findall(r"from its codes, (\S+) dB", page)]
     errors = [((a - b) ** 2).mean() for a, b in zip(originals, decoded, strict=True)]
-    # The report shows six reconstructions (`RECONSTRUCTIONS`).
-    assert len(shown_db) == 6
+    # The report shows four reconstructions (`RECONSTRUCTIONS`).
+    assert len(shown_db) == 4
     # The tolerance of 1 dB allows for the JPEG compression of the page's images.
     assert 10 * np.log10(255**2 / np.array(errors)) == pytest.approx(shown_db, abs=1)
 
