@@ -213,7 +213,7 @@ def test_the_tokenizer_reconstructs_nearly_the_same_image_as_on_the_cpu(batch):
 
     def reconstruct(device):
         token_rows = ExtractCodes(level=128, device=device, batch_rows=2)(documents)
-        [segment] = token_rows["segments"][0].as_py()
+        segment = token_rows["segments"][0].as_py()[0]
         input_codes = np.bitwise_xor([segment["target_codes"]], segment["input_xor"])
         return codes.decode(checkpoint.load("", device), input_codes, SQUARE.at(128)).astype(float)
 

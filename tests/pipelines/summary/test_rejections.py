@@ -101,7 +101,9 @@ def test_a_run_that_keeps_no_sample_fails_unless_this_is_allowed(
     assert exit_status(curated, allow_empty=False) == 0
     totals_line, *rule_lines, not_packed_line, _ = capsys.readouterr().err.splitlines()
     assert not_packed_line.endswith("not packed: documents:too_small_for_level")
-    assert all(rule.startswith(("  rejected ", "  failed ", "  lost ")) for rule in rule_lines)
+    assert all(
+        rule.split()[0] in ("rejected", "failed", "lost", "resampling") for rule in rule_lines
+    )
     assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", totals_line)
 
     # No image passes this rule.
