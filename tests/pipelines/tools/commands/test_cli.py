@@ -272,7 +272,7 @@ def test_a_recipe_can_be_given_in_place_of_its_workspace_or_packs(capsys, recipe
     # A mixture has its own name and workspace.
     mixture = tmp_path / "mixture.yaml"
     mixture.write_text("{kind: mixture, name: m, workspace: shared, components: []}")
-    assert find_packs(str(mixture), "elsewhere") == ("m", str(tmp_path / "shared"))
+    assert find_packs(str(mixture), None) == ("m", str(tmp_path / "shared"))
     assert "packs/photos-256 does not exist" in error_of(capsys, "packs", "inspect", path)
 
 
