@@ -93,10 +93,11 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     bucket, ray_address, smolvlm, tmp_path
 ):
     write_shards(bucket)
+    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", README.read_text()))
     outputs = []
     with serve_llama_cpp(smolvlm) as server:
         # Only the addresses differ from the printed commands.
-        for printed in re.findall(r"(?m)^nextscale (.*?)(?: +#.*)?$", README.read_text()):
+        for printed in re.findall(r"(?m)^nextscale (.*?)(?: +#.*)?$", blocks):
             line = printed.replace("s3://bucket", bucket.root)
             line = line.replace("http://localhost:8000/v1", server)
             command = Command(tmp_path, line.replace("--ray auto", f"--ray {ray_address}"))
