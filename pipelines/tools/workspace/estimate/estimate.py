@@ -270,12 +270,12 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     def run(storage: Storage, phase: Table) -> TableRecord:
         """Compute a table for the sample, and record its estimate."""
         kind, name, _ = parse_table(phase.table)
-        # If media are downloaded or generated, the source is indexed as links instead of samples.
-        has_links = any(recipe.media_phase(each) for each in recipe.sources if each.name == name)
-        index_kind = Tables.LINKS if has_links else Tables.SAMPLES
+        is_index = any(
+            (kind, name) == (recipe.index_kind(each), each.name) for each in recipe.sources
+        )
         if kind == Tables.UNJOINED:  # The sample has its annotations already.
             record = TableRecord(phase.table, fingerprint="", row_spec="", key="", parts=())
-        elif kind == index_kind:  # The sample replaces the index of the whole source.
+        elif is_index:  # The sample replaces the index of the whole source.
             record = _write_samples(storage, phase.table, sample.tables[name])
             scaled = scale_table(storage, record, sample)
             source = next(source for source in recipe.sources if source.name == name)
