@@ -29,6 +29,7 @@ from threadpoolctl import threadpool_limits
 
 from nextscale.examples.demo.clips import make_clips
 from nextscale.examples.demo.images import DemoFile
+from nextscale.infra import waiting
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.engine import in_process, session
@@ -142,8 +143,9 @@ def import_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def messages() -> None:
-    """Print the messages of nextscale as its command line does."""
+    """Print the messages of nextscale as its command line does, whatever the machine's speed."""
     show_messages()
+    waiting.NOTICE_S = 3600
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -29,6 +29,7 @@ from nextscale.infra.networks.memory import cache_models, file_stamp
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.waiting import announce_if_slow
 from nextscale.operators.models.fixed_batches import (
     Inputs,
     Network,
@@ -221,9 +222,10 @@ class ImageFeatures:
         with suppress(OSError):
             return np.load(io.BytesIO(cache.read(file)))
 
-        network = self._load_checked(is_text=True)
-        inputs = self._tokenize(prompts)
-        rows = run_fixed(inputs, load=lambda _: network, batch_rows=4, is_thread_safe=True)
+        with announce_if_slow(f"  encoding {len(prompts):,} prompts, only this once"):
+            network = self._load_checked(is_text=True)
+            inputs = self._tokenize(prompts)
+            rows = run_fixed(inputs, load=lambda _: network, batch_rows=4, is_thread_safe=True)
         features = np.stack([row for row in rows if row is not None])
 
         content = io.BytesIO()

@@ -4,13 +4,13 @@ Only the operators of outdated tables are checked, because the others will not r
 """
 
 import logging
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.waiting import announce_if_slow
 from nextscale.operators.image.frame_scores import FrameScores
 from nextscale.operators.operator import Operator, prepare_operators
 from nextscale.operators.vlm.generate_images import GenerateImages
@@ -25,8 +25,6 @@ from nextscale.pipelines.engine.status import Comparison
 
 logger = logging.getLogger(__name__)
 
-NOTICE_S = 2.0  # A trial that takes longer is announced.
-
 Client = RequestParameters | GenerateImages
 """An operator that may send requests to a server."""
 
@@ -38,15 +36,11 @@ def check_endpoints(storage: Storage, outdated: Sequence[Comparison]) -> None:
             if isinstance(operator, RequestParameters) and operator.engine == "vllm":
                 check_vllm(operator)  # An engine gets its trial when it has started.
                 continue
-            notice = threading.Timer(NOTICE_S, logger.info, [f"trying the server for {table}"])
-            notice.start()
-            try:
+            with announce_if_slow(f"trying the server for {table}"):
                 if isinstance(operator, GenerateImages):
                     operator.try_servers()
                 else:
                     try_servers(operator, has_answered=bool(storage.names(f"{ANSWERS}/{table}")))
-            finally:
-                notice.cancel()
 
 
 def check_cluster(outdated: Sequence[Comparison]) -> None:

@@ -21,6 +21,7 @@ from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import TableRecord, load_record, load_versions
 from nextscale.infra.training.log import LOG, read_log
+from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
@@ -198,8 +199,9 @@ def _train(
     ``tokenizer`` and ``vocabulary`` are only used to generate samples from checkpoints. Damaged
     packs and values that are not finite are reported as ConfigError.
     """
-    from nextscale.trainer.log import StepLog
-    from nextscale.trainer.train import train
+    with announce_if_slow("loading the trainer"):
+        from nextscale.trainer.log import StepLog
+        from nextscale.trainer.train import train
 
     progress = Progress(name, config.steps, "steps")
 

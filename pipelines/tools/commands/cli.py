@@ -13,7 +13,7 @@ import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from difflib import get_close_matches
 from functools import cache
 from itertools import takewhile
@@ -25,6 +25,7 @@ from typer.core import TyperCommand, TyperGroup
 from nextscale import __version__
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
+from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.tools.commands import build, edits, look, model, packs, workspace
 from nextscale.pipelines.tools.commands.extras import require_for_command
 from nextscale.pipelines.tools.commands.recipe_argument import (
@@ -40,6 +41,7 @@ SECTIONS: dict[str, Commands] = {
     "Others": (workspace.forget,),
 }
 GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
+SERVERS = ("explore", "model serve-rewards")  # These commands run until they are stopped.
 # This maps the name of a section or group to its further commands.
 LAB_COMMANDS = "nextscale.lab.commands:COMMANDS"
 # Suggestions for command names that users may guess. Subcommands are suggested without an entry.
@@ -237,7 +239,19 @@ class Command(TyperCommand):
         with explain_errors():
             reject_folder(name, ctx.params)
             require_for_command(name, ctx.params)
-            return super().invoke(ctx)
+            if name in SERVERS or ctx.params.get("watch"):
+                return super().invoke(ctx)
+            with self._announce_if_silent(name):
+                return super().invoke(ctx)
+
+    def _announce_if_silent(self, name: str) -> AbstractContextManager[None]:
+        """Say what the command does if it is slow, unless it reports its own progress."""
+        purpose = self.get_short_help_str(200).rstrip(".")
+        num_earlier = _Stderr.num_lines
+        return announce_if_slow(
+            f"`{name}` is running: {purpose[:1].lower()}{purpose[1:]}",
+            is_needed=lambda: _Stderr.num_lines == num_earlier,
+        )
 
 
 def _command_words(command: Any, words: list[str]) -> Iterator[str]:
@@ -259,7 +273,10 @@ def _usage_message(error: typer.TyperException, name: str) -> str:
 class _Stderr(logging.Handler):
     """Prints to the current `sys.stderr`, which a `StreamHandler` would only look up once."""
 
+    num_lines = 0  # The lines that this process has printed.
+
     def emit(self, record: logging.LogRecord) -> None:
+        _Stderr.num_lines += 1
         print(record.getMessage(), file=sys.stderr, flush=True)
 
 

@@ -127,7 +127,6 @@ def report(
     else:
         from nextscale.pipelines.tools.reports.report import write_report
 
-        print("counting the samples, and drawing thumbnails and reconstructions", file=sys.stderr)
         page = write_report(dataset, output, exact)
         print(page)
         if "://" in page:

@@ -29,6 +29,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.user_errors import explain_errors, require_extras
 from nextscale.infra.video.process import VideoProcess
+from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
@@ -277,7 +278,7 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
     problem = None
     if tokens is not None and recipe.tokenize is not None and recipe.has_images:
         try:
-            with explain_errors():
+            with explain_errors(), announce_if_slow("decoding some images for the report"):
                 require_extras("tokenize")
                 # This import loads PyTorch, which the rest of the report does not need.
                 from nextscale.pipelines.tools.reports.inspect.codes import reconstruct_images

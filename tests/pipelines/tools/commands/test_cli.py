@@ -3,6 +3,7 @@
 import errno
 import getpass
 import json
+import logging
 import re
 import socket
 import subprocess
@@ -11,6 +12,7 @@ import time
 import tomllib
 from importlib.metadata import packages_distributions
 from pathlib import Path
+from unittest.mock import Mock
 
 import duckdb
 import pytest
@@ -161,6 +163,23 @@ def test_the_help_lists_the_commands_in_four_sections(capsys):
     sections = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-5:-1]]
     assert [line.split()[0] for group in sections for line in group[1:]] == NAMES
     assert max(len(line) for group in sections for line in group) <= 80
+
+
+@pytest.mark.parametrize("progress", ["", "1/2 parts"])
+def test_a_slow_command_says_what_it_does_unless_it_has_progress(progress, monkeypatch, capsys):
+    timers = []
+
+    def run_slowly(*_):
+        if progress:
+            logging.getLogger("nextscale").info(progress)
+        [announce] = timers
+        announce()
+
+    monkeypatch.setattr("threading.Timer", lambda _, action: timers.append(action) or Mock())
+    monkeypatch.setattr("typer.core.TyperCommand.invoke", run_slowly)
+    assert main(["sql", "demo", "SELECT 1"]) == 0
+    notice = "`sql` is running: run a DuckDB query over all tables of a workspace"
+    assert capsys.readouterr().err == f"{progress or notice}\n"
 
 
 def test_a_missing_package_is_reported_with_its_extra():
