@@ -214,6 +214,7 @@ def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
     install_stubs()
     ray.init(
         address="local",
+        num_cpus=psutil.cpu_count() + 1,  # The GPU's actor reserves a core, which stubs leave idle.
         num_gpus=1,
         include_dashboard=False,
         log_to_driver=False,
