@@ -31,8 +31,8 @@ $(BIN)/pip:
 	$(PYTHON) -m venv .venv
 
 .venv/.curate: pyproject.toml constraints.txt | $(BIN)/pip
-	@echo "Installing Ray, DuckDB and the demo's photographs into .venv (about 0.5 GB of downloads)"
-	@set -o pipefail; $(INSTALL) --editable '.[curate,demo]' | $(PROGRESS)
+	@echo "Installing Ray and DuckDB into .venv (about 0.5 GB of downloads)"
+	@set -o pipefail; $(INSTALL) --editable '.[curate]' | $(PROGRESS)
 	@touch $@
 
 # On Linux, the build of PyPI contains CUDA. On other systems, it is a CPU build already.
@@ -45,8 +45,8 @@ $(BIN)/pip:
 	@touch $@
 
 .venv/.demo: .venv/.curate .venv/.torch
-	@echo "Installing the models' packages and the trainer. The demo then downloads SigLIP 2 (1.5 GB) and SmolVLM (0.5 GB)"
-	@set -o pipefail; $(INSTALL) --editable '.[lab,train,video,demo]' | $(PROGRESS)
+	@echo "Installing the models' packages and the trainer. The demo then downloads its models (2.3 GB)"
+	@set -o pipefail; $(INSTALL) --editable '.[lab,train,video,ocr,semantic,demo]' | $(PROGRESS)
 	@touch $@
 
 $(READY): pyproject.toml constraints.txt .venv/.torch
@@ -137,7 +137,7 @@ docs: site  ## build the documentation, and run the commands of its tutorial and
 	$(BIN)/python -m docs.tools.run_docs build/tutorial
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
-	$(BIN)/python -c "from nextscale.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
+	$(BIN)/python -c "from nextscale.examples.demo.sources import write_photographs; write_photographs('workspace/demo-photos')"
 	$(BIN)/python -m benchmarks.models workspace/demo-photos 3
 	$(BIN)/python -m benchmarks.ray_overhead
 	$(BIN)/python -m benchmarks.decisions 100
@@ -155,5 +155,5 @@ peers: setup  ## compare the speed with other tools, which are installed first: 
 	$(BIN)/python -m benchmarks.peers $(ROWS)
 
 clean:  ## remove the demo's workspace and all caches, keep .venv
-	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-clips workspace/demo-latent workspace/demo-photos-latent workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images workspace/paper .mypy_cache .ruff_cache .pytest_cache .hypothesis build
+	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-clips workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images workspace/paper .mypy_cache .ruff_cache .pytest_cache .hypothesis build
 	find . -name __pycache__ -not -path './.venv/*' -prune -exec rm -rf {} +

@@ -28,7 +28,7 @@ from hypothesis import HealthCheck, settings
 from threadpoolctl import threadpool_limits
 
 from nextscale.examples.demo.clips import make_clips
-from nextscale.examples.demo.images import DemoFile
+from nextscale.examples.demo.folders import DemoFile
 from nextscale.infra import waiting
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint

@@ -1,18 +1,18 @@
 """The demo's recipe from files to trained steps.
 
-`tests/clusters/test_fault_runs.py` interrupts runs and compares their bytes, and
-`tests/pipelines/stages/score/test_real_models.py` runs the demo's encoder.
+`tests/clusters/test_fault_runs.py` interrupts runs and compares their bytes.
 """
 
 import hashlib
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 from nextscale.examples.demo import stages
-from nextscale.examples.demo.__main__ import OFFLINE
-from nextscale.examples.demo.images import write_demo_source
+from nextscale.examples.demo.__main__ import OFFLINE, main
+from nextscale.examples.demo.sources import USELESS_CAPTIONS, write_photographs
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
@@ -24,11 +24,8 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
-    """The demo's source without its crops, which are most of the files."""
     folder = tmp_path_factory.mktemp("source") / "images"
-    write_demo_source(folder)
-    for path in folder.glob("*_crop_*"):
-        path.unlink()
+    write_photographs(folder)
     return folder
 
 
@@ -113,3 +110,21 @@ def test_a_second_run_computes_nothing(recipe, capsys):
     assert all("up to date" in line for line in table_lines)
     assert "checkpoints" in checkpoint_line
     assert contents(recipe.storage) == hashes_before
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("siglip2", "sd_vae", "smolvlm")
+def test_the_demo_with_its_published_models_shows_every_stage(source, tmp_path, capsys):
+    paths = [f"workspace={tmp_path}/workspace", f"sources.photographs.path={source}"]
+    assert main([*paths, "train.steps=4"]) == 0
+    summary = capsys.readouterr().out
+    pages = re.findall(r"file://([^#\s]+)#?(\S*)", summary)
+    assert len(pages) == 6
+    for path, anchor in pages:
+        assert not anchor or f'id="{anchor}"' in Path(path).read_text()
+
+    connection = catalog.connect(load_recipe("demo", paths).storage)
+    rewritten = "SELECT key FROM captions JOIN samples USING (sample_id) WHERE caption_model <> ''"
+    assert {key for (key,) in connection.sql(rewritten).fetchall()} == USELESS_CAPTIONS.keys()
+    cropped = connection.sql("SELECT key FROM results WHERE reason = 'crop'").fetchall()
+    assert cropped == [("brushes_crop.jpg",)]

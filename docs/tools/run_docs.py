@@ -15,7 +15,8 @@ import sys
 import time
 from pathlib import Path
 
-from nextscale.examples.demo.images import MARKER, write_demo_source
+from nextscale.examples.demo.folders import MARKER
+from nextscale.examples.demo.sources import write_photographs
 
 DOCS = Path(__file__).parents[2] / "docs"
 BLOCK = re.compile(r"^```(bash|diff)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -46,7 +47,7 @@ def main(folder: Path) -> None:
     if (folder / "photos" / MARKER).exists():
         shutil.rmtree(folder)
     started_s = time.monotonic()
-    write_demo_source(folder / "photos")
+    write_photographs(folder / "photos")
     run_page(DOCS / "tutorial.md", folder)
     tutorial_s = time.monotonic() - started_s
     for page in sorted(DOCS.glob("guides/*.md")):

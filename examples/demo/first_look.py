@@ -6,7 +6,7 @@ python -m nextscale.examples.demo.first_look [key=value ...]
 import sys
 from collections.abc import Sequence
 
-from nextscale.examples.demo.images import write_demo_source
+from nextscale.examples.demo.sources import write_photographs
 from nextscale.examples.demo.update import run_and_report
 from nextscale.infra.errors import NextscaleError
 from nextscale.pipelines.recipes.load import load_recipe
@@ -18,7 +18,7 @@ def main(overrides: Sequence[str]) -> int:
     show_messages()
     try:
         recipe = load_recipe("demo_first_look", overrides)
-        write_demo_source(recipe.sources[0].storage.root)
+        write_photographs(recipe.sources[0].storage.root)
         page = run_and_report(recipe, until="curate")
     except NextscaleError as error:
         print(f"demo: {error}", file=sys.stderr)

@@ -1,10 +1,11 @@
 """The sources of `make demo-paper`, in the folders and formats that the built-in recipes name.
 
-Images and clips are those of `make demo`. Edits, conversations and web pages are made of its
-photographs and their captions, and the texts are sections of Python's language reference.
+The images come from photographs.py, and the clips from clips.py. Edits, conversations and web pages
+are made of the images and their captions, and the texts are from Python's language reference.
 """
 
 import csv
+import importlib.metadata
 import io
 import itertools
 import json
@@ -16,8 +17,16 @@ from typing import Any
 from PIL import Image, ImageDraw, ImageEnhance, ImageOps
 
 from nextscale.examples.demo.clips import CARRIER, make_clips
-from nextscale.examples.demo.images import DemoFile, fingerprint, make_samples, write_folder
-from nextscale.examples.demo.photographs import PACKAGES, read_photographs
+from nextscale.examples.demo.folders import DemoFile, write_folder
+from nextscale.examples.demo.photographs import (
+    PACKAGES,
+    PHOTOGRAPHS,
+    original_and_crops,
+    read_photographs,
+)
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
+from nextscale.infra.schema import digest
 
 VERSION = 1
 # Spans of the clips in seconds. Two spans of one video must be on one side of the split.
@@ -36,7 +45,8 @@ def write_paper_sources(folder: Path, every: int) -> None:
 
     The dataset of photographs has one of ``every`` crops, and the others have fewer.
     """
-    files = list(make_samples(read_photographs()))
+    stamp = _fingerprint(every)
+    files = [file for photograph in read_photographs() for file in original_and_crops(photograph)]
     originals, crops = (
         [file for file in files if file.facts and file.facts["kind"] == kind]
         for kind in ("original", "crop")
@@ -54,9 +64,21 @@ def write_paper_sources(folder: Path, every: int) -> None:
         "texts": [_lines({"text": text} for _, texts in _sections() for text in texts)],
         "chats": [_lines(_chats())],
     }
-    stamp = f"{fingerprint(VERSION, (*PACKAGES, CARRIER, 'pillow', 'av'))}-{every}"
     for name, source in sources.items():
         write_folder(folder / name, stamp, source)
+
+
+def _fingerprint(every: int) -> str:
+    """Return a hash of all that the files depend on. Raises ConfigError if a package is missing."""
+    try:
+        versions = [
+            importlib.metadata.version(name) for name in (*PACKAGES, CARRIER, "pillow", "av")
+        ]
+    except importlib.metadata.PackageNotFoundError as error:
+        raise ConfigError(
+            f"the demo's files need {error.name}: {install_command('demo')}"
+        ) from None
+    return digest(str(VERSION), str(every), PHOTOGRAPHS.read_text(encoding="utf-8"), *versions)
 
 
 def _lines(rows: Iterable[dict[str, Any]]) -> DemoFile:

@@ -1,16 +1,20 @@
-"""The photographs of the demo: where they lie, what they show, and which crops are cut of them.
+"""The photographs of `make demo-paper`, and crops of them with captions.
 
-They come with scikit-image and scikit-learn. `demo_data/photographs.yaml` holds a caption, the
-attribution and the licence of each, and where nameable things are in it, so that a crop's caption
-can say truly what the crop shows.
+They come with scikit-image and scikit-learn. The paper's mixtures need hundreds of images, and
+several images of one subject, so the crops are samples of their own. photographs.yaml states where
+things are in each photograph, so that a crop's caption is true.
 """
 
 import importlib.util
+import io
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import yaml
+from PIL import Image
 
+from nextscale.examples.demo.folders import DemoFile
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
@@ -58,6 +62,31 @@ def read_photographs() -> list[Photograph]:
     """The entries of photographs.yaml."""
     entries = yaml.safe_load(PHOTOGRAPHS.read_text(encoding="utf-8"))
     return [build(Photograph, entry, entry["file"]) for entry in entries]
+
+
+def original_and_crops(photograph: Photograph) -> Iterator[DemoFile]:
+    """Yield the file of a photograph and then its crops, each with the facts for its sidecar."""
+    facts = {
+        "caption": photograph.caption,
+        "attribution": photograph.attribution,
+        "licence": photograph.licence,
+        "package": photograph.package,
+        "original": photograph.file,
+        "kind": "original",
+        "box": None,
+    }
+    data = photograph.read()
+    yield DemoFile(photograph.file, data, facts)
+
+    image = Image.open(io.BytesIO(data))
+    boxes = [box for size in photograph.crops for box in crop_boxes(image.size, size)]
+    for number, box in enumerate(boxes):
+        buffer = io.BytesIO()
+        image.crop(box).save(buffer, "JPEG", quality=92, subsampling=0)
+        changes = {"caption": describe(photograph, box), "kind": "crop", "box": box}
+        yield DemoFile(
+            f"{photograph.stem}_crop_{number:02d}.jpg", buffer.getvalue(), facts | changes
+        )
 
 
 def crop_boxes(size: tuple[int, int], crop: tuple[int, int]) -> list[Box]:

@@ -1,4 +1,4 @@
-# The demo's photographs: files that scikit-image and scikit-learn install with their code.
+# The photographs of `make demo-paper`: files that scikit-image and scikit-learn install with their code.
 #
 # caption      what the image shows, written after looking at it
 # attribution  author and licence, as in the package's documentation
@@ -7,7 +7,7 @@
 # things       where objects are, in pixels (left, top, right, bottom)
 # grounds      where surfaces and backgrounds are, in the same form
 #
-# A crop's caption names the things and grounds that it contains (see images.py).
+# A crop's caption names the things and grounds that it contains (see photographs.py).
 
 - file: astronaut.png
   package: scikit-image

@@ -9,11 +9,9 @@ from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.train.train import train_config
-from nextscale.pipelines.tools.reports.inspect.codes import inspect_codes
 from nextscale.pipelines.tools.reports.simulate.scenario import Scenario
 from nextscale.pipelines.tools.reports.simulate.simulate import simulate_packing
 
-CODED_IMAGES = 2
 RANKS = 4
 
 
@@ -25,13 +23,12 @@ class Stage(NamedTuple):
     page: str = ""  # The path of a page, possibly with the anchor of a section.
 
 
-def describe_stages(images: Recipe, clips: Recipe, captioned: Recipe | None) -> Iterator[Stage]:
-    """Yield the stages in the paper's order. ``captioned`` is None without Hugging Face."""
+def describe_stages(images: Recipe, clips: Recipe) -> Iterator[Stage]:
+    """Yield the stages in the paper's order."""
     yield describe_filtering(images)
     yield describe_resampling(images)
     yield describe_frames(clips)
-    if captioned is not None:
-        yield describe_captions(captioned)
+    yield describe_captions(images)
     yield describe_codes(images)
     yield describe_packs(images)
     yield describe_training(images)
@@ -67,20 +64,21 @@ def describe_frames(recipe: Recipe) -> Stage:
 
 
 def describe_captions(recipe: Recipe) -> Stage:
-    count, model = _query(recipe, "SELECT count(text), any_value(caption_model) FROM captions")
-    result = f"{model} replaces the alt texts of {count} photographs"
+    count, model = _query(
+        recipe, "SELECT count(caption_model), max(caption_model) FROM captions WHERE error IS NULL"
+    )
+    if not count:
+        return Stage("recaptioning", "all images keep their captions")
+    result = f"{model} rewrites {count} captions that do not describe their image"
     return Stage("recaptioning", result, recipe.storage.path("report.html#recaptioning"))
 
 
 def describe_codes(recipe: Recipe) -> Stage:
-    """Also write the page that decodes clean and noisy codes after each scale."""
-    page = recipe.storage.path("report-codes.html")
-    inspect_codes(recipe, num_documents=CODED_IMAGES, output=page)
     documents, tokens = _query(
         recipe, "SELECT count(*), sum(num_tokens) FROM tokens WHERE error IS NULL"
     )
     result = f"{tokens:,} tokens in {documents} documents, with self-correction targets"
-    return Stage("multi-scale codes", result, page)
+    return Stage("multi-scale codes", result, recipe.storage.path("report.html#reconstructions"))
 
 
 def describe_packs(recipe: Recipe) -> Stage:

@@ -1,5 +1,7 @@
 """Run a recipe of the demo without repeating its training or its report."""
 
+import logging
+
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
@@ -8,6 +10,8 @@ from nextscale.pipelines.run import run
 from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.stages.train.train import train_packs, train_state
 from nextscale.pipelines.tools.reports.report import write_report
+
+logger = logging.getLogger(__name__)
 
 REPORT = "report.html"
 
@@ -22,6 +26,7 @@ def run_and_report(recipe: Recipe, until: Step) -> str:
     run(recipe, until)
     if catalog.records(storage) == previous_tables and storage.exists(REPORT):
         return storage.path(REPORT)
+    logger.info("writing the report")
     return write_report(recipe, storage.path(REPORT))
 
 

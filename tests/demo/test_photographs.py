@@ -1,14 +1,15 @@
-"""Every photograph of the demo has its file, and every crop is large enough and has a caption."""
+"""Every photograph of the paper's demo has its file, and every crop has its size and caption."""
 
 import io
 
 import pytest
-from PIL import Image
+from PIL import Image, ImageChops, ImageStat
 
 from nextscale.examples.demo.photographs import (
     Photograph,
     crop_boxes,
     describe,
+    original_and_crops,
     read_photographs,
 )
 from nextscale.infra.errors import ConfigError
@@ -37,6 +38,17 @@ def test_every_entry_is_complete_and_its_file_is_installed() -> None:
             for left, top, right, bottom in boxes:
                 assert 0 <= left < right <= image.width
                 assert 0 <= top < bottom <= image.height
+
+
+def test_a_crop_has_the_pixels_and_the_caption_of_its_box() -> None:
+    photograph = read_photographs()[0]
+    original, *crops = original_and_crops(photograph)
+    image = Image.open(io.BytesIO(original.data))
+    assert len({crop.name for crop in crops}) == len(crops) > 1
+    for _, data, facts in crops:
+        difference = ImageChops.difference(Image.open(io.BytesIO(data)), image.crop(facts["box"]))
+        assert max(ImageStat.Stat(difference).mean) < 3
+        assert facts["caption"] == describe(photograph, facts["box"])
 
 
 def test_crops_lie_inside_their_photograph_and_need_no_enlargement() -> None:

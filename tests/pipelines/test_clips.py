@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from nextscale.examples.demo.clips import FPS
-from nextscale.examples.demo.images import DemoFile
+from nextscale.examples.demo.folders import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

@@ -180,7 +180,7 @@ def test_a_dag_is_a_straight_list_of_the_stages_that_messages_name(build):
 
 @pytest.mark.parametrize("name", ["demo", "demo_clips", "edits", "texts", "web_documents"])
 def test_each_table_is_labelled_with_the_stage_that_writes_it(name):
-    recipe = load_recipe(name, {"clips.shots": {}} if name == "demo_clips" else {})
+    recipe = load_recipe(name)
     listings = {source.name: [] for source in recipe.sources}
     labels = []
 

@@ -1,4 +1,4 @@
-# The demo: images that scikit-image and scikit-learn install, from files to trained steps.
+# The demo: the paper's pipeline on real photographs, from files to trained steps.
 #   make demo        or        nextscale run demo
 
 dataset: demo
@@ -13,41 +13,36 @@ encoder: {model: google/siglip2-base-patch16-224}
 
 scores:
   - name: heuristics         # This group needs no models, and scores every image.
-    operators: [perceptual_hash, clarity, borders, colour]
-    pool: {unit_rows: 32}
-  - name: models             # This group only scores the images that pass the gate.
-    gate: least(width, height) >= 200
+    operators: [perceptual_hash, detail, clarity]
+  - name: models             # These operators share one pass of the encoder.
+    gate: rules              # Skips the images that the rules up to `blurred` reject.
     operators: [aesthetics, topics, similarity, image_embedding]
-    pool: {unit_rows: 32}
 
-duplicates:                  # Finds identical files and look-alikes. The best image is kept.
-  gate: least(width, height) >= 256 AND aspect BETWEEN 0.25 AND 4 AND clarity > 0.3
+duplicates: {cropped: {}}    # Also finds exact and perceptual duplicates. The best image is kept.
 
 decide:
   rules:                     # A sample is rejected by the first rule that it fails.
-    - {name: too_small, keep: "least(width, height) >= 256"}
-    - {name: extreme_shape, keep: "aspect BETWEEN 0.25 AND 4"}
-    - {name: blurred, keep: "clarity > 0.3"}
-    - {name: framed, keep: "border_fraction < 0.1"}
-    - {name: plain_white, keep: "if(background_luma > 220, background_fraction, 0) < 0.6"}
+    - {name: small, keep: "least(width, height) >= 256"}
+    - {name: blurred, keep: "clarity > 0.5"}
     - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
-    - {name: aesthetic, keep: "aesthetic > 4.3"}            # The paper uses this value for clips.
-    - {name: clearest, top: 0.95, by: clarity}
-  balance: {cap: 25, seed: 0}  # Keeps at most 25 images per topic.
+    - {name: crop, keep: "NOT cropped_duplicate"}
+    - {name: aesthetic, keep: "aesthetic > 4.5"}
+  balance: {cap: 3}          # Keeps at most 3 images per topic.
 
-captions:
-  operator: {engine: given}
+captions:                    # The model only rewrites the captions that do not fit their image.
+  keep_given_if: caption_similarity > 0.1
+  operator:
+    engine: transformers
+    model: HuggingFaceTB/SmolVLM-256M-Instruct
+    prompt: caption.txt
+    max_tokens: 80
 
-documents:
-  level: 256
-  pool: {unit_rows: 32}
-
-tokenize:
-  operator: {rate: 0.6}      # Self-correction affects 60% of the tokens, as in the paper (3.2.1).
-  pool: {unit_rows: 16, batch_rows: 16}
+documents: {level: 256}
+tokenizer: {use: latent}     # Uses a published autoencoder (0.3 GB, downloaded once).
+tokenize: {operator: {rate: 0.6}}  # Self-correction adds noise to this fraction of the codes (3.2.1).
 
 pack:
-  packing: {tokens_per_pack: 2816, token_slack: 1.1}
+  packing: {tokens_per_pack: 1850, token_slack: 1.1}
   cost_model: trained        # Balances the FLOPs of the model below.
   checkpointing: false
 

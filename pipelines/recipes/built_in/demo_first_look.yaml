@@ -4,12 +4,10 @@ dataset: demo
 workspace: workspace/demo-first-look
 sources: [{name: photographs, kind: folder, path: workspace/demo-photos}]
 
-scores:
-  - {name: heuristics, operators: [perceptual_hash, clarity, borders, colour], pool: {unit_rows: 32}}
+scores: [{name: heuristics, operators: [perceptual_hash, detail, clarity]}]
 duplicates: {}
 decide:
   rules:
-    - {name: too_small, keep: "least(width, height) >= 256"}
-    - {name: blurred, keep: "clarity > 0.3"}
-    - {name: framed, keep: "border_fraction < 0.1"}
+    - {name: small, keep: "least(width, height) >= 256"}
+    - {name: blurred, keep: "clarity > 0.5"}
     - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}

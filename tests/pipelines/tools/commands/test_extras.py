@@ -151,12 +151,12 @@ def test_the_first_error_names_all_extras_that_a_command_needs(photos, tmp_path,
 @pytest.mark.parametrize(
     ("name", "recipe", "overrides", "expected"),
     [
-        ("curate", "demo", [], "curate models"),
-        ("run", "demo", ["workspace=s3://bucket/a"], "curate models tokenize train s3"),
-        ("curate", "demo", ["downloads={}"], "curate models download"),
-        ("curate", "demo", ["captions.operator.engine=openai"], "curate models"),
+        ("curate", "demo", [], "curate models semantic"),
+        ("run", "demo", ["workspace=s3://bucket/a"], "curate models semantic tokenize train s3"),
+        ("curate", "demo", ["downloads={}"], "curate models semantic download"),
+        ("curate", "demo", ["captions.operator.engine=openai"], "curate models semantic"),
         ("curate", "demo_clips", [], "curate models video"),
-        ("pack", "demo", ["tokenizer=var"], "curate models tokenize"),
+        ("pack", "demo", ["tokenizer=var"], "curate models semantic tokenize"),
         ("stats", "demo", [], "query"),
         ("train", "train_sft", ["prompts=[]"], "train"),
         ("train", "train_sft", ["prompts=[a]", "wandb_project=b"], "train tokenize wandb"),
@@ -165,6 +165,15 @@ def test_the_first_error_names_all_extras_that_a_command_needs(photos, tmp_path,
 def test_the_extras_follow_the_recipe(name, recipe, overrides, expected):
     extras = command_extras(name, {"recipe": recipe, "overrides": overrides})
     assert extras == set(expected.split())
+
+
+@pytest.mark.parametrize("recipe", ["built_in/demo", "built_in/demo_clips", "starters/images"])
+def test_make_demo_installs_what_it_and_the_tutorial_need(recipe):
+    root = Path(__file__).parents[4]
+    [listed] = re.findall(r"--editable '\.\[(lab,.*)\]'", (root / "Makefile").read_text())
+    installed = {*listed.split(","), "tokenize", "models", "curate"}  # `lab` includes these.
+    path = root / f"pipelines/recipes/{recipe}.yaml"
+    assert command_extras("run", {"recipe": str(path), "overrides": []}) <= installed
 
 
 @pytest.mark.integration

@@ -12,7 +12,7 @@ import skimage.data
 from PIL import Image
 
 import nextscale
-from nextscale.examples.demo.clips import read_bunny
+from nextscale.examples.demo.clips import BUNNY, read_packaged_video
 from nextscale.infra.tables.records import load_record
 from nextscale.packing.embedding import initial_vectors
 from nextscale.pipelines.stages.pack.write_packs import code_dim_of
@@ -166,7 +166,7 @@ def test_two_commands_turn_images_into_packs_with_the_steps_of_the_paper():
 @pytest.mark.usefixtures("siglip2")
 def test_the_paper_recipe_for_videos_resamples_topics_and_writes_transitions():
     Path("videos").mkdir()
-    Path("videos/bunny.mp4").write_bytes(read_bunny())
+    Path("videos/bunny.mp4").write_bytes(read_packaged_video(BUNNY))
     with chat_server(
         lambda _: (200, completion("A rabbit leaves its burrow and stretches."))
     ) as url:
