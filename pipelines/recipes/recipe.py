@@ -462,8 +462,8 @@ class Recipe:
 
         level_by_section = {} if self.level is None else {"documents": self.level}
         if self.tokenize:
-            default = Nextscale()
-            if self.tokenizer == default and self.tokenize.operator.tokenizer != default:
+            # A copy of a recipe has already passed its tokenizer on.
+            if self.tokenize.operator.tokenizer not in (Nextscale(), self.tokenizer):
                 raise ConfigError(
                     "`tokenize.operator.tokenizer` is set: move it to the top of the recipe, as "
                     "`tokenizer`, because it also determines the sizes of the documents"
