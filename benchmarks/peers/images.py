@@ -12,7 +12,7 @@ Work = Callable[[], dict[str, int]]
 
 
 def write_data(folder: Path, scale: float) -> int:
-    """Write crops of the demo's photographs. Every tenth is a copy of the one before it."""
+    """Write crops of `demo-paper`'s photographs. Every tenth is a copy of the one before it."""
     from PIL import Image
 
     from nextscale.examples.demo.photographs import read_photographs

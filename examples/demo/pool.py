@@ -63,7 +63,7 @@ def write_pool(rows: list[dict[str, Any]], pool: Path) -> None:
         np.savez(pool / f"metadata/part-{number}.npz", img=np.stack([row["img"] for row in part]))
 
     # DataComp stores a uid as two 64-bit numbers.
-    chosen = [row["uid"] for row in rows if "crop" not in row["txt"] or row["uid"] < "8"]
+    chosen = [row["uid"] for row in rows if row["uid"] < "c"]  # These are three quarters.
     halves = sorted((int(uid[:16], 16), int(uid[16:], 16)) for uid in chosen)
     np.save(pool / "subset.npy", np.array(halves, "u8,u8"))
 
