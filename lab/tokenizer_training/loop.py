@@ -221,6 +221,11 @@ class Loop:
         if start:  # A resumed run repeats this hook, in case it was killed before the hook ended.
             self.task.on_step(stage, start)
         self.ranks.barrier()  # Some ranks may need longer to prepare the stage.
+        if self.ranks.is_first:
+            interval = self.recipe.log_every
+            self.print_line(
+                f"{stage} {start}/{num_steps}: the losses follow every {interval} steps"
+            )
 
         means = StepMeans()
         batches = self._batches(stage, start, num_steps)
