@@ -51,10 +51,12 @@ _NUMBERS_AT_ONCE = 1 << 16  # Pack numbers are computed in chunks of this size, 
 
 # The slots of `PackStream._progress`. The first holds the key of the last finished pass and the
 # next epoch, as `pass_key * _MAX_EPOCHS + epoch`. The second is 1 if loader workers read the packs.
-# The third has the epoch of the last pass that has begun, or `_NONE`.
+# The third has the epoch of the last pass that has begun, and the fourth that of a `set_epoch`
+# which no pass has followed yet. Both may be `_NONE`.
 _PASS_AND_EPOCH = 0
 _HAS_WORKERS = 1
 _BEGUN_EPOCH = 2
+_CHOSEN_EPOCH = 3
 _NONE = -1
 
 
@@ -152,7 +154,7 @@ class PackStream(IterableDataset[Pack]):
         self._num_passes = 0
 
         # Loader workers get copies of the stream, so they report their progress in shared memory.
-        self._progress: Any = np.array([epoch, 0, _NONE])
+        self._progress: Any = np.array([epoch, 0, _NONE, _NONE])
         if torch is not None:
             self._progress = torch.from_numpy(self._progress)
             self._progress.share_memory_()
@@ -198,7 +200,7 @@ class PackStream(IterableDataset[Pack]):
             raise ValueError(f"epoch is {epoch}: use 0 or more")
         # A loader from `accelerator.prepare` calls this method before each pass. Nothing else tells
         # a dataset that it has been wrapped (accelerate 1.x, data_loader.py).
-        if sys._getframe(1).f_globals["__name__"].startswith("accelerate."):
+        if sys._getframe(1).f_globals.get("__name__", "").startswith("accelerate."):
             if self.num_ranks > 1:
                 raise ValueError(
                     f"the stream only has the packs of one of {self.num_ranks} ranks, which "
@@ -207,6 +209,7 @@ class PackStream(IterableDataset[Pack]):
             if epoch <= self.epoch:  # Accelerate counts from 0, also if the stream has resumed.
                 return
         self._progress[_PASS_AND_EPOCH] = epoch
+        self._progress[_CHOSEN_EPOCH] = epoch
         self._progress[_BEGUN_EPOCH] = _NONE
         self._position = self._find_start()
 
@@ -228,7 +231,8 @@ class PackStream(IterableDataset[Pack]):
         """Start the next pass at the position that `state_dict` returned.
 
         Raises:
-            ValueError: The state has a different seed, or number of ranks or micro-steps.
+            ValueError: The state has a different seed, or number of ranks or micro-steps, or
+                `set_epoch` has just chosen another epoch.
         """
         position = dict(state)
         num_ranks = position.pop("num_ranks")
@@ -243,9 +247,27 @@ class PackStream(IterableDataset[Pack]):
         if seed != self.seed:
             raise ValueError(f"seed is {self.seed}, but the state was saved with {seed}: use that")
 
-        self._start = self._position = _Position(**position)
+        start = _Position(**position)
+        self._check_chosen_epoch(start)
+        self._start = self._position = start
         self._progress[_PASS_AND_EPOCH] = self._start.epoch
         self._progress[_BEGUN_EPOCH] = _NONE
+
+    def _check_chosen_epoch(self, start: _Position) -> None:
+        """Raise ValueError if a state would undo `set_epoch`.
+
+        StatefulDataLoader only loads its state when a pass begins, which is after `set_epoch`.
+        """
+        chosen = int(self._progress[_CHOSEN_EPOCH])
+        worker = get_worker_info()
+        num_left = self._count_steps(start.packs_consumed) * self.micro_steps - start.micro_step
+        has_finished = num_left <= (0 if worker is None else worker.id)
+        if chosen in (_NONE, start.epoch) or (has_finished and chosen == start.epoch + 1):
+            return
+        raise ValueError(
+            f"the state continues epoch {start.epoch}, but `set_epoch` has chosen {chosen}: save "
+            "your loop's epoch with the state, and load no state to start a new epoch"
+        )
 
     def pack_numbers(self) -> list[int]:
         """Return the numbers of this rank's packs in the current or next pass."""
@@ -356,6 +378,7 @@ class PackStream(IterableDataset[Pack]):
                 "early: call `stream.set_epoch(epoch)` before each pass"
             )
         self._progress[_BEGUN_EPOCH] = epoch
+        self._progress[_CHOSEN_EPOCH] = _NONE
 
 
 def _find_rank(rank: int | None, num_ranks: int | None) -> tuple[int, int]:

@@ -1,5 +1,6 @@
 """The global order of packs does not depend on ranks, micro-steps, workers or restarts."""
 
+import copy
 import gc
 import hashlib
 import io
@@ -260,6 +261,31 @@ def test_a_stateful_loader_resumes_in_the_middle_of_an_epoch(
     assert consumed + [content(pack) for pack in resumed] == epoch_1
     assert resumed.dataset.epoch == 2
     assert [content(pack) for pack in resumed] == epoch_2
+
+
+@pytest.mark.parametrize("num_workers", [0, 2])
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's own
+def test_a_loaders_state_never_undoes_set_epoch(packs: Packs, num_workers: int) -> None:
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def create_loader(epoch: int, state: Any = None) -> Any:
+        loader = StatefulDataLoader(PackStream(packs), batch_size=None, num_workers=num_workers)
+        loader.load_state_dict(state or {})
+        loader.dataset.set_epoch(epoch)
+        return loader
+
+    epoch_1, epoch_2 = (load(PackStream(packs, epoch=epoch)) for epoch in (1, 2))
+    loader = create_loader(1)
+    passing = iter(loader)
+    assert [content(pack) for pack in itertools.islice(passing, 3)] == epoch_1[:3]
+    in_the_middle = copy.deepcopy(loader.state_dict())
+    assert [content(pack) for pack in create_loader(1, in_the_middle)] == epoch_1[3:]
+    for other in (0, 2):
+        with pytest.raises(ValueError, match=f"continues epoch 1, but .* has chosen {other}"):
+            next(iter(create_loader(other, in_the_middle)))
+
+    list(passing)
+    assert [content(pack) for pack in create_loader(2, loader.state_dict())] == epoch_2
 
 
 def test_packs_are_a_dataset_that_accelerate_splits_between_ranks(packs: Packs) -> None:
