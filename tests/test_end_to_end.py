@@ -5,7 +5,10 @@
 
 import hashlib
 import json
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -128,3 +131,12 @@ def test_the_demo_with_its_published_models_shows_every_stage(source, tmp_path, 
     assert {key for (key,) in connection.sql(rewritten).fetchall()} == USELESS_CAPTIONS.keys()
     cropped = connection.sql("SELECT key FROM results WHERE reason = 'crop'").fetchall()
     assert cropped == [("brushes_crop.jpg",)]
+
+
+@pytest.mark.nightly
+def test_the_demo_falls_back_to_the_bundled_models_without_the_hub(tmp_path):
+    variables = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "empty")}
+    command = [sys.executable, "-m", "nextscale.examples.demo", "train.steps=4"]
+    output = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)
+    assert "the demo uses the small bundled models" in output
+    assert "all images keep their captions" in output

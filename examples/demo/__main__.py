@@ -81,7 +81,6 @@ def print_results(stages: Sequence[Stage]) -> None:
             print(f"  {'':<19}file://{stage.page}")
     print("\ntry")
     print("  .venv/bin/nextscale explore demo")
-    print("  .venv/bin/nextscale report demo --codes --images 1")
     for query in QUERIES:
         print(f'  .venv/bin/nextscale sql demo "{query}"')
 

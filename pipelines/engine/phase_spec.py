@@ -190,4 +190,6 @@ def check_weights(operators: Iterable[Operator]) -> None:
         try:
             records.describe(operator)  # This hashes the weights, so it fails without them.
         except ValueError as error:
-            raise ConfigError(f"operator {name_of(operator)}: {error}") from None
+            # Callers tell some errors apart, such as that of an unreachable hub.
+            error_type = type(error) if isinstance(error, ConfigError) else ConfigError
+            raise error_type(f"operator {name_of(operator)}: {error}") from None
