@@ -287,7 +287,12 @@ class Explorer:
             others = " ".join([rules.get(reason, ""), "aesthetic", *rules.values()])
             words = [*asked, *re.findall(r"\w+", others)]
             name = next((word for word in words if word in known), None)
-            descriptions[sample_id] = f"{name} {_format_sort_value(known[name])}" if name else ""
+            if name in ("width", "height") and name not in asked:  # Either side may be too short.
+                descriptions[sample_id] = f"{known['width']} × {known['height']} pixels"
+            else:
+                descriptions[sample_id] = (
+                    f"{name} {_format_sort_value(known[name])}" if name else ""
+                )
         return descriptions
 
     @property

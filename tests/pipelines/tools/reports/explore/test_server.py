@@ -79,6 +79,18 @@ def total(page):
     return int(page.inner_text("#total"))
 
 
+def test_a_tile_shows_both_sides_if_a_rule_reads_its_size(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    add_shapes(range(2))
+    recipe = curate_scenes(
+        decide={"rules": [{"name": "small", "keep": "least(width, height) > 999"}]}
+    )
+    with serve(recipe) as address, urllib.request.urlopen(address) as response:
+        html = response.read().decode()
+    [(width, height), _] = query(recipe, "SELECT width, height FROM scores")
+    assert f"{width} × {height} pixels" in html
+
+
 @pytest.mark.integration
 def test_conditions_and_histograms_filter_the_grid(page, recipe):
     # The dataset has 60 shapes and 9 photos, and a page shows 48 samples.
