@@ -309,7 +309,9 @@ def _not_packed_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[
             continue
         reason = step.removeprefix(f"{NOT_PACKED} ")
         _, _, type_ = reason.partition(":")
-        fix = _FIXES[type_] if type_ in PACK_LIMITS else "see their `error` in the view `tokens`"
+        fix = "see their `error` in the view `tokens`"
+        if type_ in PACK_LIMITS or type_ in _BEFORE_RETRY:
+            fix = _FIXES[type_]
         yield (
             f"{count:,} of {num_kept:,} kept samples of {recipe.dataset} are not packed: {reason}\n"
             f"  This does not affect exports at full size. To pack them, {fix}"
