@@ -41,7 +41,8 @@ SECTIONS: dict[str, Commands] = {
     "Others": (workspace.forget,),
 }
 GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
-SERVERS = ("explore", "model serve-rewards")  # These commands run until they are stopped.
+# These commands may run until they are stopped, so a long duration needs no notice.
+ENDLESS = ("explore", "model serve-rewards", "status")
 # This maps the name of a section or group to its further commands.
 LAB_COMMANDS = "nextscale.lab.commands:COMMANDS"
 # Suggestions for command names that users may guess. Subcommands are suggested without an entry.
@@ -239,7 +240,7 @@ class Command(TyperCommand):
         with explain_errors():
             reject_folder(name, ctx.params)
             require_for_command(name, ctx.params)
-            if name in SERVERS or ctx.params.get("watch"):
+            if name in ENDLESS:
                 return super().invoke(ctx)
             with self._announce_if_silent(name):
                 return super().invoke(ctx)

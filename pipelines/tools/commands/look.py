@@ -200,7 +200,7 @@ def search(
     matches = search(dataset, Path(query) if image else query, where or "", limit, exact)
     print_lines(match_lines(matches))
     if len(matches):
-        print_next("explain", recipe, matches["sample_id"][0].as_py()[:8])
+        print_next("explain", recipe, matches["sample_id"][0].as_py()[:8], overrides=overrides)
 
 
 def sql(

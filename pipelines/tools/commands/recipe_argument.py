@@ -1,21 +1,25 @@
 """The first argument of most commands: a recipe, by default the only one in the current folder."""
 
+import json
 import mimetypes
 import os
 import re
 import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import yaml
 from typer.core import TyperCommand
 
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.built_in import RECIPE_SUFFIXES, is_recipe, recipe_path
 
 CHECKED_FILES = 200  # This many files of a folder are examined to guess its modality.
+_OVERRIDE = re.compile(r"[\w.-]*=")
 
 
 def respell_workspace(parameters: Collection[str | None], words: Sequence[str]) -> list[str]:
@@ -36,12 +40,21 @@ def respell_workspace(parameters: Collection[str | None], words: Sequence[str]) 
             path = next(remaining, None)
             if path is None:
                 raise ConfigError(f"{word} has no value: add the workspace's folder or URL")
-            overrides.append(f"workspace={path}")
-        elif word.startswith(("--workspace=", "workspace=")):
-            overrides.append(word.removeprefix("--"))
+            overrides.append(_workspace_override(path))
+        elif match := re.fullmatch(r"(?:--workspace=|workspace=|-w)(.*)", word):
+            overrides.append(_workspace_override(match[1]))
         else:
             others.append(word)
     return others + overrides
+
+
+def _workspace_override(path: str) -> str:
+    """Return the override for a path, with quotes if YAML would read it as something else."""
+    # A path in quotes is YAML already. The suggested commands contain these.
+    with suppress(yaml.YAMLError):
+        if path.startswith(('"', "'")) or yaml.safe_load(path) == path:
+            return f"workspace={path}"
+    return f"workspace={json.dumps(path)}"
 
 
 def default_recipe(
@@ -65,7 +78,8 @@ def default_recipe(
         if parameter.param_type_name == "argument" and parameter.required
     ]
     if not arguments or arguments[0].name != "recipe":
-        return []
+        # `doctor` works without a recipe, but its overrides need one.
+        return [only_recipe(name, words)] if _OVERRIDE.match(given.get("recipe") or "") else []
 
     # If the first argument is missing, "=" makes it count as a KEY=VALUE override below.
     first = given.get("recipe") or "="
@@ -81,9 +95,10 @@ def default_recipe(
 
     # The user has named a recipe if the first argument is a YAML file, or if all required arguments
     # are present and the first is not KEY=VALUE.
-    is_override = re.match(r"[\w.-]*=", first) is not None
-    if first.endswith(RECIPE_SUFFIXES) or (has_all_arguments and not is_override):
+    if first.endswith(RECIPE_SUFFIXES) or (has_all_arguments and not _OVERRIDE.match(first)):
         return []
+    if name.startswith("nextscale packs "):  # A workspace may have several tables of packs.
+        return [only_recipe(name, words)]
     return [given.get("workspace") or only_recipe(name, words)]
 
 

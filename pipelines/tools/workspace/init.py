@@ -16,6 +16,8 @@ from typing import NamedTuple
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import load_record
 from nextscale.infra.user_errors import has_extra, require_extras
 from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.pipelines.recipes.load import load_recipe
@@ -180,7 +182,13 @@ def create_recipe(
         notes.append(f"First, change {output}: complete and uncomment `{layout.open_line}`")
         return NewRecipe(output, notes)
     try:
-        check(load_recipe(str(output)), with_tokens=False)
+        recipe = load_recipe(str(output))
+        check(recipe, with_tokens=False)
+        if load_record(recipe.storage, Tables.DECISIONS.of(recipe.dataset)):
+            notes.append(
+                f"{recipe.storage.root} already has a dataset `{recipe.dataset}`, which this "
+                "recipe would replace. To keep both, choose another name with --output"
+            )
     except ConfigError as error:
         notes.append(f"First, change {output}: {error}")
     return NewRecipe(output, notes)

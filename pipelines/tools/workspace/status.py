@@ -11,6 +11,7 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables, parse_table, stage_of
 from nextscale.infra.tables.records import load_record
+from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import stored
@@ -51,11 +52,14 @@ def snapshots(recipe: Recipe, watch: bool = False) -> Iterator[Snapshot]:
         times_seen.update(leases)
         held = {lease.table for lease in leases}
         if held != held_before:  # `status` lists all sources, which may take minutes.
-            stored_states = status(recipe)
+            with announce_if_slow("listing the files of the sources"):
+                stored_states = status(recipe)
             held_before = held
 
         states = [_with_activity(state, leases) for state in stored_states]
         lines = [*_owner_lines(leases, times_seen, states), *graph_lines(storage, states)]
+        if all(state.state == "missing" for state in states):
+            lines.append(f"There are no tables of this recipe in {storage.root}")
         if storage.exists(forgotten.PENDING):
             lines.insert(0, forgotten.UNFINISHED)
         yield Snapshot(lines, states, is_running=bool(leases))

@@ -5,6 +5,7 @@ import getpass
 import json
 import logging
 import re
+import shlex
 import socket
 import subprocess
 import sys
@@ -163,6 +164,38 @@ def test_the_help_lists_the_commands_in_four_sections(capsys):
     sections = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-5:-1]]
     assert [line.split()[0] for group in sections for line in group[1:]] == NAMES
     assert max(len(line) for group in sections for line in group) <= 80
+
+
+@pytest.mark.parametrize("folder", ["2027-01-02", "run #2", "a: b", "plain"])
+def test_every_spelling_names_the_same_workspace(recipe, tmp_path, monkeypatch, capsys, folder):
+    monkeypatch.chdir(tmp_path)
+    recipe()
+    for words in (["-w", folder], [f"-w{folder}"], [f"workspace={folder}"]):
+        assert main(["status", *words]) == 0
+        output = capsys.readouterr()
+        assert f"There are no tables of this recipe in {tmp_path / folder}\n" in output.out
+        # The suggested command names the same folder.
+        _, _, _, *arguments = shlex.split(output.err)
+        assert main(["status", *arguments]) == 0
+        assert capsys.readouterr() == output
+    assert f"{tmp_path / folder}/packs/photos" in error_of(capsys, "packs", "verify", "-w", folder)
+
+
+def test_the_doctor_checks_the_only_recipe_in_a_given_workspace(recipe, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    recipe()
+    run_checks = Mock(return_value=[])
+    monkeypatch.setattr("nextscale.pipelines.tools.workspace.doctor.run_checks", run_checks)
+    assert main(["doctor", "-w", "other"]) == 0
+    run_checks.assert_called_once_with("recipe.yaml", None, ["workspace=other"])
+
+
+def test_init_warns_before_a_recipe_replaces_another_dataset(recipe, photos, tmp_path, capsys):
+    assert main(["curate", recipe()]) == 0
+    for name in ("other", "photos"):
+        options = ["--offline", "-w", f"{tmp_path}/workspace", "-o", f"{tmp_path}/{name}.yaml"]
+        assert main(["init", "images", str(photos), *options]) == 0
+        assert ("already has a dataset" in capsys.readouterr().out) == (name == "photos")
 
 
 @pytest.mark.parametrize("progress", ["", "1/2 parts"])
