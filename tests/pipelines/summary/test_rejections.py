@@ -11,9 +11,9 @@ import pytest
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
-from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate, log_kept_samples
-from nextscale.pipelines.summary.rejections import loss_lines
+from nextscale.pipelines.summary.rejections import _not_packed_lines, loss_lines
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
 from tests.pipelines.small_tables import save_png, write_table
@@ -144,3 +144,9 @@ def test_the_losses_add_up_and_a_rare_failure_is_named_with_its_command(
     assert sum(int(count) for count, _ in losses) == 56 - 8
     assert re.search(r"1 samples of d have failed \(\w+:missing\).*workspace retry", summary)
     assert "nextscale workspace retry d.yaml workspace=other" in output
+
+
+def test_samples_whose_tokenizer_has_crashed_get_the_command_for_a_retry():
+    steps = [("seen", 5), ("kept", 5), ("not packed tokenize:crashed", 2)]
+    [line] = _not_packed_lines(load_recipe("demo"), steps)
+    assert line.endswith("enough memory, and run `nextscale workspace retry`")
