@@ -69,4 +69,5 @@ def write_pool(rows: list[dict[str, Any]], pool: Path) -> None:
 
 
 if __name__ == "__main__":
+    print("scoring the photographs with the bundled models")
     write_pool(read_photographs(Path(sys.argv[1])), Path(sys.argv[2]))
