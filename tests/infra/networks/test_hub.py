@@ -12,12 +12,13 @@ import pytest
 from huggingface_hub import constants
 from safetensors.numpy import save
 
-from nextscale.examples.demo.__main__ import choose_models
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import Checkpoint, HubOfflineError, _download, find_checkpoint
 from nextscale.infra.tables.records import canonical
+from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import SIGLIP2, default_threshold
+from nextscale.pipelines.engine.phase_spec import check_weights
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 WEIGHTS = save({"weight": np.ones(100, np.float32)})
@@ -118,14 +119,14 @@ def test_each_error_of_the_hub_is_reported_with_its_fix_in_one_line(hub, model, 
     assert not isinstance(caught.value, HubOfflineError)
 
 
-def test_without_the_hub_only_the_demo_falls_back_to_another_model(monkeypatch, capsys):
+def test_an_unreachable_hub_can_be_told_from_other_errors(monkeypatch):
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(HubOfflineError, match="not reachable"):
         find_checkpoint("lab/model")
 
-    # The demo continues without the encoder from the hub, and reports this in one line.
-    assert choose_models([]).encoder is None
-    assert capsys.readouterr().out.count("\n") == 1
+    # The demo falls back to the bundled models when the check of its recipe raises this type.
+    with pytest.raises(HubOfflineError, match="operator ImageEmbedding"):
+        check_weights([ImageEmbedding(encoder=ImageFeatures("lab/model"))])
 
 
 def test_a_full_disk_is_reported_with_the_advice_to_set_hf_home(monkeypatch):
