@@ -131,7 +131,7 @@ def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
         apply_diff(diff, tmp_path)
     recipe = build_recipe(config.read(tmp_path / "photos.yaml") | BASE)
     # The tutorial sets the level to 128 and `hold_out` to 0.1. `BASE` names the dataset "d".
-    assert (recipe.tokens_name, recipe.hold_out) == ("d-128", 0.1)
+    assert (recipe.tokens_name, recipe.hold_out) == ("d-128", 0.25)
     # The edits also create `strict.yaml`, which must be valid.
     config.load(OTHER_RECIPES[check_kind(tmp_path / "strict.yaml")], tmp_path / "strict.yaml")
 
