@@ -82,8 +82,8 @@ def test_the_wheel_is_complete_and_works_with_only_some_extras(wheel, tmp_path):
     install("curate,text")
     assert "torch" not in pip("list")
     assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
-    # The demo needs models, so it fails and names the extra to install.
-    assert "nextscale[models]" in nextscale("curate", "demo", status=2)
+    # The demo needs models, so it fails and names the extras to install.
+    assert "nextscale[models,semantic]" in nextscale("curate", "demo", status=2)
 
     # What remains is the extra `query`, and py3langid, whose version `status` compares.
     heavy_packages = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 ftfy numba"
