@@ -39,7 +39,8 @@ def snapshot() -> dict[str, Any]:
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
     return {
         **{module.__name__: constants(module) for module in modules},
-        "gc": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), freezes_after_fork()),
+        "gc": (gc.isenabled(), gc.get_threshold(), freezes_after_fork()),
+        "frozen objects": gc.get_freeze_count(),
         "environment": dict(os.environ),
         "folder": os.getcwd(),
         "sys": (sys.path[:], sys.meta_path[:], sys.excepthook, sys.getrecursionlimit()),
@@ -69,7 +70,11 @@ def snapshot() -> dict[str, Any]:
 
 def changes(before: dict[str, Any]) -> dict[str, Any]:
     """Return what differs from an earlier snapshot: the old and the new value."""
-    return _differences(before, snapshot())
+    after = snapshot()
+    # Frozen objects are still freed with their last reference, so their number may fall.
+    if 0 < after["frozen objects"] < before["frozen objects"]:
+        after["frozen objects"] = before["frozen objects"]
+    return _differences(before, after)
 
 
 def _differences(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
