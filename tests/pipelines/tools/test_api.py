@@ -230,9 +230,11 @@ def test_the_example_notebook_runs_and_shows_the_expected_results(tmp_path):
     NotebookClient(notebook, timeout=800, resources={"metadata": {"path": tmp_path}}).execute()
     nbformat.write(notebook, tmp_path / "executed.ipynb")
 
-    # The notebook prints its progress, and no warnings except those about tqdm.
+    # The notebook prints its progress, and no warnings. Only tqdm asks for ipywidgets, and so does
+    # Ray when it is imported, which depends on the machine's speed.
     streams = [out for cell in cells for out in cell.outputs if out.output_type == "stream"]
-    assert not [out.text for out in streams if out.name == "stderr" and "tqdm" not in out.text]
+    errors = [out.text for out in streams if out.name == "stderr"]
+    assert not [text for text in errors if "ipywidgets" not in text]
     assert any("/models" in out.text for out in streams)
 
     # This returns the last output of the first cell that contains `code`.
