@@ -465,8 +465,8 @@ class Recipe:
             # A copy of a recipe has already passed its tokenizer on.
             if self.tokenize.operator.tokenizer not in (Nextscale(), self.tokenizer):
                 raise ConfigError(
-                    "`tokenize.operator.tokenizer` is set: move it to the top of the recipe, as "
-                    "`tokenizer`, because it also determines the sizes of the documents"
+                    "`tokenize.operator.tokenizer` is set: remove it, and only set `tokenizer` at "
+                    "the top of the recipe, which also determines the sizes of the documents"
                 )
             operator = replace(self.tokenize.operator, tokenizer=self.tokenizer)
             object.__setattr__(self, "tokenize", replace(self.tokenize, operator=operator))

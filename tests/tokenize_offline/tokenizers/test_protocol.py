@@ -148,7 +148,7 @@ def test_a_worker_rejects_weights_that_differ_from_the_drivers(tmp_path):
         ({"tokenizer": "vaar"}, "unknown tokenizer `vaar`: did you mean `var`"),
         ({"tokenizer": {"use": "infinity", "bits": 65}}, "bits is 65: use 1 to 64"),
         ({"tokenizer": "var", "documents.level": 128}, "`documents`: level is 128: choose 256, "),
-        ({"tokenize.operator.tokenizer": "var"}, "move it to the top of the recipe"),
+        ({"tokenize.operator.tokenizer": "var"}, "only set `tokenizer` at the top"),
         ({"tokenizer": "pathlib:Path"}, "not a dataclass with a method `load`"),
     ],
 )
