@@ -345,7 +345,7 @@ class PackStream(IterableDataset[Pack]):
         pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
         start = self._position = self._find_start(pass_key)
         if worker_id == 0:
-            self._warn_of_repetition(start.epoch)
+            self._begin_pass(start.epoch)
         num_micro_steps = self._count_steps(start.packs_consumed) * self.micro_steps
         last_micro_step = start.micro_step - 1
         worker_micro_steps = range(start.micro_step + worker_id, num_micro_steps, num_workers)
@@ -370,7 +370,7 @@ class PackStream(IterableDataset[Pack]):
                 # Publish this pass's key and the next epoch as one integer in shared memory.
                 self._progress[_PASS_AND_EPOCH] = pass_key * _MAX_EPOCHS + start.epoch + 1
 
-    def _warn_of_repetition(self, epoch: int) -> None:
+    def _begin_pass(self, epoch: int) -> None:
         """Record that a pass over an epoch begins, and warn if the last one has not finished it."""
         if self._progress[_BEGUN_EPOCH] == epoch and self.rank == 0:
             logger.warning(
