@@ -17,12 +17,14 @@ def write_data(folder: Path, scale: float) -> int:
 
     from nextscale.examples.demo.photographs import read_photographs
 
-    draw, originals = random.Random(0), []
+    draw = random.Random(0)
+    originals = []
     for photograph in read_photographs():
         image = Image.open(io.BytesIO(photograph.read())).convert("RGB")
         if min(image.size) >= 300:
             originals.append(image)
-    count, data = round(30_000 * scale), b""
+    count = round(30_000 * scale)
+    data = b""
     for number in range(count):
         if number % 10 or not data:
             image = draw.choice(originals)
