@@ -47,8 +47,8 @@ PHASES = ("samples", "scores", "frames", "captions", "documents", "tokens")
 KEPT_STEPS = ("frames", "captions", "caption_decisions", "documents", "tokens", "packs")
 PIXEL_STEPS = ("scores", "captions", "documents", "tokens")
 # How often the measured time per row is needed for all images. The perceptual search grows with the
-# power 1.3 (see ../curation.md). A row compares at most 4 thumbnails, and about 2 in these runs.
-GROWTH = {"perceptual": 20, "cropped": 2}
+# power 1.3 (see ../curation.md). Of a million rows, nearly all have their 4 candidates for crops.
+GROWTH = {"perceptual": 20}
 DIMENSIONS = 768
 Run = dict[str, Any]
 EMPTY_RUN: Run = {"funnel": {"seen": 0, "kept": 0}, "steps": {}, "query": {}}

@@ -154,6 +154,8 @@ def write_recipe(folder: Path, kind: str, url: str) -> Path:
         recipe["documents"]["level"] = level = 64 if kind == "tiny" else 256
         rules["small"]["keep"] = rules["small"]["keep"].replace(">= 256", f">= {level}")
         rules["collage"]["keep"] = "collage < 0.9"
+    if kind == "tiny":
+        section["pool"] = {"workers": 2}  # One process only sends requests with one core.
     path = folder / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe, sort_keys=False), encoding="utf-8")
     return path
@@ -221,7 +223,9 @@ def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
         runtime_env={"worker_process_setup_hook": f"{stubs.__name__}.{install_stubs.__name__}"},
     )
 
-    command = [sys.executable, "-m", "benchmarks.web_scale.server"]
+    # The plan takes the cost of captions from web images, so tiny images get short ones.
+    num_sentences = 2 if kind == "tiny" else 12
+    command = [sys.executable, "-m", "benchmarks.web_scale.server", str(num_sentences)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, text=True, **pipes) as server:
         recipe = write_recipe(folder, kind, server.stdout.readline().strip())
