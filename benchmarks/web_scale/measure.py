@@ -97,9 +97,8 @@ def step_of(table: str) -> str:
     return group if kind == Tables.DUPLICATES else str(kind)
 
 
-def record_steps(monitor: Monitor) -> dict[str, int]:
-    """Tell the monitor which step runs. Returns a mapping that receives the bytes of each table."""
-    sizes: dict[str, int] = {}
+def record_steps(monitor: Monitor) -> None:
+    """Tell the monitor which step runs, and how many bytes its finished tables have."""
     materialize = Table.materialize
 
     def measured(table: Table, storage: Any, retry: Any = None, costs: Any = None) -> Any:
@@ -108,18 +107,17 @@ def record_steps(monitor: Monitor) -> dict[str, int]:
         outer_step = monitor.step
         monitor.step = step_of(table.table)
         record = materialize(table, storage, retry, costs)
-        monitor.steps[monitor.step].update({name: costs.amounts[name] for name in ("device_s",)})
+        files = (Path(storage.path(path)) for path, _, _ in storage.find(table.table))
+        size_bytes = sum(file.stat().st_size for file in files if not file.is_symlink())
+        monitor.steps[monitor.step].update(device_s=costs.amounts["device_s"], bytes=size_bytes)
         monitor.sample()
         monitor.step = outer_step
-        files = (Path(storage.path(path)) for path, _, _ in storage.find(table.table))
-        sizes[table.table] = sum(file.stat().st_size for file in files if not file.is_symlink())
         return record
 
     Table.materialize = measured
-    return sizes
 
 
-def add_attempts(folder: Path, sizes: dict[str, int]) -> Steps:
+def add_attempts(folder: Path) -> Steps:
     """Return the amounts of each step over all attempts."""
     steps: Steps = defaultdict(Counter)
     for file in sorted(folder.glob("attempt-*.json")):
@@ -127,8 +125,6 @@ def add_attempts(folder: Path, sizes: dict[str, int]) -> Steps:
             for amount, value in amounts.items():
                 earlier = steps[name][amount]
                 steps[name][amount] = max(earlier, value) if amount in _PEAKS else earlier + value
-    for table, size in sizes.items():
-        steps[step_of(table)]["bytes"] += size
     return steps
 
 
@@ -230,12 +226,12 @@ def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
     with subprocess.Popen(command, text=True, **pipes) as server:
         recipe = write_recipe(folder, kind, server.stdout.readline().strip())
         monitor = Monitor(folder, server.pid)
-        sizes = record_steps(monitor)
+        record_steps(monitor)
         with repeat(monitor.sample, SAMPLE_INTERVAL_S):
             funnel = nextscale.run(recipe, "pack").funnel
         monitor.sample()
 
-    result = {"rows": num_rows, "funnel": funnel, "steps": add_attempts(folder, sizes)}
+    result = {"rows": num_rows, "funnel": funnel, "steps": add_attempts(folder)}
     result["attempts"] = len(list(folder.glob("attempt-*.json")))
     result["query"] = measure_first_query(recipe)
     if kind == "tiny":
