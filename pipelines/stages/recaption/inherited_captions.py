@@ -27,7 +27,16 @@ from nextscale.pipelines.stages.context import Curated
 
 _COPY_KINDS = ("exact", "perceptual", "cropped")  # Semantic duplicates are different images.
 
-# `copies` has the members of all groups. The lowest `closeness` is that of identical files.
+# Most groups need no donor, and a dataset without captions has none. They are left out first,
+# because the later joins spill to the driver's disk.
+_FIND_COPIES = """
+    CREATE TEMP TABLE copies AS
+    FROM ({members}) WHERE "group" IN (
+        SELECT sample_id FROM {samples}
+        WHERE trim(coalesce(caption, '')) = '' AND EXISTS (FROM {samples} WHERE caption <> '')
+    )
+"""
+# `copies` has the members of these groups. The lowest `closeness` is that of identical files.
 # The final order lets DuckDB skip the rows of other parts when it reads one part.
 _FIND_DONORS = """
     CREATE TEMP TABLE inherited AS
@@ -76,16 +85,16 @@ class InheritedCaptions(DriverTable):
 
     def _find_donors(self, con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
         """Create the temporary table ``inherited``, with the best donor of each image."""
-        copies = []
+        members = []
         for record in self.duplicates:
             closeness = _COPY_KINDS.index(parse_table(record.table).group)
-            copies.append(
+            members.append(
                 f'SELECT sample_id, "group", {closeness} AS closeness '
                 f"FROM {scan(storage, record)} WHERE group_size > 1"
             )
-        con.execute(f"CREATE TEMP TABLE copies AS {' UNION ALL '.join(copies)}")
-
         samples = scan_files(storage, [part.samples.path(part.part) for part in self.parts])
+        con.execute(_FIND_COPIES.format(members=" UNION ALL ".join(members), samples=samples))
+
         query = _FIND_DONORS.format(samples=samples, decisions=scan(storage, self.decisions))
         con.execute(query, {"copy_rules": self.spec["copy_rules"]})
 
