@@ -42,11 +42,10 @@ spec:
               volumeMounts: [{name: recipe, mountPath: /recipe}, {name: scratch, mountPath: /tmp}]
           volumes:
             - {name: recipe, configMap: {name: nextscale-recipe}}
-            - &scratch                # Ray and DuckDB spill here. It is deleted with its pod.
-              name: scratch
+            - name: scratch           # Ray and DuckDB spill here. It is deleted with its pod.
               ephemeral:
                 volumeClaimTemplate:
-                  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
+                  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 200Gi}}}
     workerGroupSpecs:
       - groupName: cpu
         replicas: 1
@@ -56,7 +55,11 @@ spec:
         template:
           spec:
             securityContext: {fsGroup: 1000}
-            volumes: [*scratch]
+            volumes:
+              - name: scratch
+                ephemeral:
+                  volumeClaimTemplate:
+                    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
             containers:
               - name: ray-worker
                 image: nextscale:0.1.0
