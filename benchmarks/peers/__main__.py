@@ -26,7 +26,13 @@ import psutil
 HERE = Path(__file__).parent
 ENVIRONMENTS = Path("workspace/peers").absolute()
 PACKAGES = {
-    "data-juicer": "py-data-juicer==1.6.1 imagededup opencv-python-headless aiohttp".split(),
+    "data-juicer": [
+        "py-data-juicer==1.6.1",
+        "jsonargparse<5",  # data-juicer imports `dict_to_namespace`, which version 5 has removed.
+        "imagededup",
+        "opencv-python-headless",
+        "aiohttp",
+    ],
     "datatrove": ["datatrove[io,processing]==0.10.1", "spacy", "orjson"],
 }
 ROWS = {
