@@ -24,7 +24,7 @@ folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check \
-  aiohttp==3.14.5 datasets==5.2.0 py-data-juicer==1.6.1 ray==2.61.0 torch==2.13.0
+  aiohttp==3.14.5 datasets==5.2.0 jsonargparse==4.55.0 py-data-juicer==1.6.1 ray==2.61.0 torch==2.13.0
 
 "$folder/venv/bin/python" - <<'PYTHON'
 from data_juicer.ops.mapper import RemoveTableTextMapper
