@@ -23,6 +23,7 @@ import pyarrow as pa
 import torch
 from PIL import Image, ImageOps
 
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.operators.image.image_document import ImageText
@@ -114,6 +115,7 @@ def multiply(sizes: list[tuple[int, int, int]]) -> float:
 def read(folder: Path, level: int) -> pa.Table:
     """Return documents of all images that are large enough, in random order."""
     files = [path.read_bytes() for path in sorted(folder.iterdir()) if path.is_file()]
+    files = list(filter(is_image, files))
     if len(files) < 128:
         files += [mirror(data) for data in files]
     count = len(files)
@@ -130,6 +132,14 @@ def read(folder: Path, level: int) -> pa.Table:
     made = made.filter(made["error"].is_null())
     made = made.take(np.random.default_rng(0).permutation(len(made)))
     return made.select([name for name in DOCUMENTS.names if name in made.column_names])
+
+
+def is_image(data: bytes) -> bool:
+    try:
+        decode(data, 64)
+    except DecodeError:
+        return False
+    return True
 
 
 def mirror(data: bytes) -> bytes:

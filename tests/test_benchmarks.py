@@ -22,6 +22,7 @@ from PIL import Image, ImageOps
 import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.examples.demo.clips import BUNNY
+from nextscale.examples.demo.sources import write_photographs
 from tests.conftest import published
 from tests.processes import run_code
 
@@ -103,7 +104,7 @@ CASES = {
         "encoder_thresholds <tiny_encoder> <jpegs> --labels <topic_labels> --captions <captions>",
         r"4 different images(?s:.*)topics of 2: \d right(?s:.*)and keeps #% of the shuffled",
     ),
-    "extraction": Case("extraction <jpegs> 64 1", r"8 images of level 64(?s:.*)alone: # ms"),
+    "extraction": Case("extraction <demo_photos> 64 1", r"80 images of level 64(?s:.*)alone: # ms"),
     "forget": Case(
         "forget work 100 --packs", r"forget --verify: # CPU s .* peak # MB", needs=("siglip2",)
     ),
@@ -227,6 +228,13 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}{os.pathsep}{ROOT}", prepend=os.pathsep)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     return tmp_path
+
+
+@pytest.fixture
+def demo_photos(folder: Path) -> Path:
+    """The folder that `make bench` uses, which also has sidecars and damaged files."""
+    write_photographs(folder / "demo-photos")
+    return folder / "demo-photos"
 
 
 @pytest.fixture(scope="module")
