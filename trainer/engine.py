@@ -29,8 +29,11 @@ _Config = TypeVar("_Config", bound=LoopConfig)
 
 
 @contextmanager
-def process_group() -> Iterator[Ranks]:
-    """Join the launcher's processes, or form a group of one, and set up DeepSpeed for them."""
+def process_group(num_threads: int | None = None) -> Iterator[Ranks]:
+    """Join the launcher's processes, or form a group of one, and set up DeepSpeed for them.
+
+    See `join_ranks` for ``num_threads``.
+    """
     if not torch.cuda.is_available():
         # Otherwise, DeepSpeed warns that it has to guess the accelerator.
         os.environ.setdefault("DS_ACCELERATOR", "cpu")
@@ -47,7 +50,7 @@ def process_group() -> Iterator[Ranks]:
 
     creates_group = not torch.distributed.is_initialized()
     original_linear = nn.functional.linear
-    with _local_rank(), join_ranks() as ranks:
+    with _local_rank(), join_ranks(num_threads=num_threads) as ranks:
         backend = torch.distributed.get_backend()
         deepspeed.init_distributed(dist_backend=backend, verbose=False)
         try:

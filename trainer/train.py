@@ -96,9 +96,7 @@ def train(
     """
     packs = open_packs(config.packs)
     stored_codebook = open_codebook(config, packs)
-    if config.num_threads:
-        torch.set_num_threads(config.num_threads)
-    with process_group() as ranks:
+    with process_group(config.num_threads) as ranks:
         check_shards(packs, ranks)
         with open_output(config.output, config, ranks) as log, Tracer(ranks) as tracer:
             run = prepare_run(config, packs, stored_codebook, ranks, print_line)

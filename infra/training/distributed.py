@@ -128,10 +128,11 @@ class Ranks(NamedTuple):
 
 
 @contextmanager
-def join_ranks(device: str = "auto") -> Iterator[Ranks]:
+def join_ranks(device: str = "auto", num_threads: int | None = None) -> Iterator[Ranks]:
     """Initialize the process group on ``device``. Without a launcher, it has only this process.
 
-    A process group that already exists is used and left open. Raises ConfigError for a device that
+    A process group that already exists is used and left open. PyTorch uses ``num_threads`` CPU
+    threads until the block ends, and None keeps its setting. Raises ConfigError for a device that
     this machine does not have.
     """
     chosen = choose_device(device)
@@ -149,9 +150,14 @@ def join_ranks(device: str = "auto") -> Iterator[Ranks]:
     rank = distributed.get_rank()
     size = distributed.get_world_size()
     ranks = Ranks(rank, size, chosen, Watchdog(rank) if size > 1 else None)
+    previous_threads = torch.get_num_threads()
+    if num_threads:
+        torch.set_num_threads(num_threads)
     try:
         yield ranks
     finally:
+        if num_threads:
+            torch.set_num_threads(previous_threads)
         ranks.watch(None)  # Stop the watchdog's timer.
         if is_new and distributed.is_initialized():  # DeepSpeed may have closed the group.
             distributed.destroy_process_group()

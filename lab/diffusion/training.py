@@ -345,9 +345,8 @@ def train_decoder(
     Raises:
         ConfigError: If the network or the checkpoint to resume from is invalid.
     """
-    torch.set_num_threads(recipe.num_threads)
     with (
-        join_ranks(recipe.device) as ranks,
+        join_ranks(recipe.device, recipe.num_threads) as ranks,
         lock_folder(recipe.folder, ranks),
         TrainingLog(recipe.folder, recipe, ranks) as training_log,
     ):

@@ -177,10 +177,11 @@ def reinforce(
             f"trained_scales is {config.trained_scales}: the images have 1 to "
             f"{schedule.num_scales} scales at this resolution"
         )
-    if config.num_threads:
-        torch.set_num_threads(config.num_threads)
 
-    with process_group() as ranks, open_output(config.output, config, ranks) as log:
+    with (
+        process_group(config.num_threads) as ranks,
+        open_output(config.output, config, ranks) as log,
+    ):
         config = for_device(config, ranks.device)
         engine, reference, untrained_scales_model, state = _prepare(config, schedule, ranks)
         details = {

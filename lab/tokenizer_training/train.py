@@ -61,9 +61,8 @@ def train_tokenizer(
     if the recipe, one of its paths or the checkpoint to resume from is invalid.
     """
     recipe.check()
-    torch.set_num_threads(recipe.learning.num_threads)
     with ExitStack() as stack:
-        ranks = stack.enter_context(join_ranks(recipe.device))
+        ranks = stack.enter_context(join_ranks(recipe.device, recipe.learning.num_threads))
         training_log = stack.enter_context(TrainingLog(recipe.folder, recipe, ranks))
         with ranks.raise_on_all_ranks():  # The fast checks come before the listing of images.
             teacher = load_teacher(recipe.teacher, ranks.device)

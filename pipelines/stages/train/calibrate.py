@@ -155,10 +155,9 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         raise ConfigError(f"{packs.storage.root}: {error}") from None
     tensors = [sequence_tensors(sequence, config.scale_alpha) for sequence in sequences]
 
-    if config.num_threads:
-        torch.set_num_threads(config.num_threads)
-    with process_group() as ranks:
+    with process_group(config.num_threads) as ranks:
         device = ranks.device
+        num_threads = torch.get_num_threads()
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         model, weights = create_decoder(config, vocabulary, codebook, text_ids)
         longest = max(tensors, key=lambda pack: pack.num_tokens)
@@ -189,7 +188,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         model=model.cost_shape,
         device=torch.cuda.get_device_name(device) if is_cuda else "cpu",
         dtype="bfloat16" if for_device(config, device).precision == "bf16" else "float32",
-        num_threads=torch.get_num_threads(),
+        num_threads=num_threads,
         num_ranks=ranks.size,
         micro_batches=config.micro_batches,
         recompute=model.num_recomputed > 0,

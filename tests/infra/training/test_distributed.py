@@ -108,3 +108,10 @@ def test_other_modules_of_infra_do_not_import_torch() -> None:
         assert is_training_module or "nextscale.infra.training" not in path.read_text(
             encoding="utf-8"
         ), path
+
+
+def test_the_threads_of_a_training_do_not_outlast_it() -> None:
+    before = torch.get_num_threads()
+    with join_ranks("cpu", num_threads=before + 2):
+        assert torch.get_num_threads() == before + 2
+    assert torch.get_num_threads() == before
