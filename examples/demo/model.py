@@ -3,6 +3,7 @@
 python -m nextscale.examples.demo.model [key=value ...]
 """
 
+import os
 import random
 import subprocess
 import sys
@@ -35,14 +36,17 @@ def main(overrides: Sequence[str]) -> int:
     show_messages()
     try:
         recipe = load_recipe(RECIPE, overrides)
+        print("drawing the shapes for the dataset", flush=True)
         shapes.write_shapes(recipe.sources[0].storage.root, IMAGES_PER_SCENE)
         run(recipe, until="pack")
         # Two processes are faster than two threads, because the matrices are small.
         launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
         command = ["--nproc-per-node=2", "-m", "nextscale", "train", RECIPE]
-        training = subprocess.run([*launcher, *command, *overrides], check=False)
+        variables = {"OMP_NUM_THREADS": "1"} | os.environ  # Otherwise, the launcher warns.
+        training = subprocess.run([*launcher, *command, *overrides], env=variables, check=False)
         if training.returncode != 0:
             return training.returncode
+        print("\nevaluating the model on held-out samples", flush=True)
         folder = export_model(recipe)
         model = TrainedModel(folder, recipe.tokenizer)
         print("\n".join(result_lines(evaluate(model, recipe, "shapes", Generation(), yes=True))))
@@ -50,6 +54,7 @@ def main(overrides: Sequence[str]) -> int:
         print(f"demo-model: {error}", file=sys.stderr)
         return 2
     sheet = recipe.storage.path("samples.png")
+    print("\ngenerating images and captions for all combinations", flush=True)
     measure_scenes(model, sheet)
     print(f"\ncontact sheet  {sheet}\ntry")
     print(f'  .venv/bin/nextscale model sample {folder} "a red triangle on the left"')

@@ -240,7 +240,8 @@ class Command(TyperCommand):
         with explain_errors():
             reject_folder(name, ctx.params)
             require_for_command(name, ctx.params)
-            if name in ENDLESS:
+            is_first_rank = os.environ.get("RANK", "0") == "0"
+            if name in ENDLESS or not is_first_rank:
                 return super().invoke(ctx)
             with self._announce_if_silent(name):
                 return super().invoke(ctx)
