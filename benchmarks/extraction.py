@@ -23,7 +23,7 @@ import pyarrow as pa
 import torch
 from PIL import Image, ImageOps
 
-from nextscale.infra.image.pixels import DecodeError, decode
+from benchmarks.models import read_images
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.operators.image.image_document import ImageText
@@ -41,7 +41,8 @@ def main(folder: str, level: int = 256, rounds: int = 5) -> None:
     operator = ExtractCodes(level=level, device="cpu")
     operator(documents.slice(0, 2))
     measured: dict[int, list[dict[str, float]]] = {size: [] for size in SIZES}
-    sizes, products = product_sizes(operator._network, level), []
+    sizes = product_sizes(operator._network, level)
+    products = []
     for _ in range(rounds):
         products.append(multiply(sizes))
         for size in SIZES:
@@ -114,8 +115,7 @@ def multiply(sizes: list[tuple[int, int, int]]) -> float:
 
 def read(folder: Path, level: int) -> pa.Table:
     """Return documents of all images that are large enough, in random order."""
-    files = [path.read_bytes() for path in sorted(folder.iterdir()) if path.is_file()]
-    files = list(filter(is_image, files))
+    files = read_images(folder)
     if len(files) < 128:
         files += [mirror(data) for data in files]
     count = len(files)
@@ -132,14 +132,6 @@ def read(folder: Path, level: int) -> pa.Table:
     made = made.filter(made["error"].is_null())
     made = made.take(np.random.default_rng(0).permutation(len(made)))
     return made.select([name for name in DOCUMENTS.names if name in made.column_names])
-
-
-def is_image(data: bytes) -> bool:
-    try:
-        decode(data, 64)
-    except DecodeError:
-        return False
-    return True
 
 
 def mirror(data: bytes) -> bytes:

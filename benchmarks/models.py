@@ -82,15 +82,22 @@ def main(folder: Path, rounds: int, encoder: str | None) -> None:
         )
 
 
-def read(folder: Path) -> list[pa.Table]:
-    """Whole batches of the folder's pictures that can be decoded, over and over if they are few."""
+def read_images(folder: Path) -> list[bytes]:
+    """Return the contents of a folder's files that can be decoded, in the order of their names."""
     files = []
-    for path in sorted(folder.iterdir()):
+    for path in sorted(filter(Path.is_file, folder.iterdir())):
+        data = path.read_bytes()
         try:
-            pixels.decode(path.read_bytes())
+            pixels.decode(data)
         except pixels.DecodeError:
             continue
-        files.append(path.read_bytes())
+        files.append(data)
+    return files
+
+
+def read(folder: Path) -> list[pa.Table]:
+    """Whole batches of the folder's pictures that can be decoded, over and over if they are few."""
+    files = read_images(folder)
     files = (files * BATCH_ROWS)[: max(len(files) // BATCH_ROWS, 1) * BATCH_ROWS]
     return [
         pa.table(

@@ -137,7 +137,9 @@ def measure(command: list[str]) -> Measurement:
     for line in process.stdout:
         if line == "start\n":
             break
-    started, peak, ended = cpu_s(process.pid), 0.0, threading.Event()
+    started = cpu_s(process.pid)
+    peak = 0.0
+    ended = threading.Event()
 
     def watch() -> None:
         nonlocal peak
