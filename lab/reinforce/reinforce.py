@@ -4,7 +4,6 @@ This module connects the training loop in `loop` to prompts, the tokenizer and r
 ``torchrun -m nextscale train RECIPE`` starts a process per GPU.
 """
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -14,6 +13,7 @@ import torch
 from nextscale.infra.cards import public_name
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.folders import Location
+from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.lab.reinforce.loop import (
     Condition,
@@ -126,6 +126,6 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
     except FloatingPointError as error:
         raise ConfigError(str(error)) from None
 
-    if os.environ.get("RANK", "0") == "0":  # Only the first rank prints.
+    if is_first_rank():  # Only the first rank prints.
         progress.close(str(model_folder))
     return model_folder

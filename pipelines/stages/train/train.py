@@ -6,7 +6,6 @@ After the dataset is packed again, ``train.packs`` can name the pin to resume th
 """
 
 import logging
-import os
 import pkgutil
 import uuid
 from contextlib import suppress
@@ -20,6 +19,7 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import TableRecord, load_record, load_versions
+from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.engine.progress import Progress, latest_line
@@ -174,7 +174,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
                 f"{packs.table} has {name} {packs.metadata[name]}, the recipe's tokenizer has "
                 f"{value}: use the tokenizer of the packs, or run `nextscale pack` again"
             )
-    if os.environ.get("RANK", "0") == "0":
+    if is_first_rank():
         _log_earlier_runs(recipe.storage, packs)
 
     # The random key lets several runs hold a lease on the same packs, without waiting.
@@ -221,7 +221,7 @@ def _train(
     except (PackError, FloatingPointError) as error:
         raise ConfigError(str(error)) from None
 
-    if os.environ.get("RANK", "0") != "0":  # Only the first rank prints.
+    if not is_first_rank():  # Only the first rank prints.
         return
     if result.last is None:  # No step was left to train.
         progress.close("up to date")

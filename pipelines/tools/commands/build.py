@@ -1,7 +1,6 @@
 """The commands that build a dataset, and train on it."""
 
 import json
-import os
 import pkgutil
 import shlex
 import time
@@ -10,6 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from nextscale.infra import config
+from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.training.slurm import tasks_as_ranks
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import KINDS, TRAININGS, check_kind
@@ -225,7 +225,7 @@ def train(recipe: RecipeFile, overrides: Overrides = None) -> None:
     """
     with tasks_as_ranks():
         next_command = _train(recipe, overrides or ())
-        if next_command and os.environ.get("RANK", "0") == "0":  # Only the first rank prints.
+        if next_command and is_first_rank():  # Only the first rank prints.
             print_next(*next_command)
 
 

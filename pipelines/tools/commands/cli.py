@@ -25,6 +25,7 @@ from typer.core import TyperCommand, TyperGroup
 from nextscale import __version__
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
+from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.tools.commands import build, edits, look, model, packs, workspace
 from nextscale.pipelines.tools.commands.extras import require_for_command
@@ -240,8 +241,7 @@ class Command(TyperCommand):
         with explain_errors():
             reject_folder(name, ctx.params)
             require_for_command(name, ctx.params)
-            is_first_rank = os.environ.get("RANK", "0") == "0"
-            if name in ENDLESS or not is_first_rank:
+            if name in ENDLESS:
                 return super().invoke(ctx)
             with self._announce_if_silent(name):
                 return super().invoke(ctx)
@@ -252,7 +252,7 @@ class Command(TyperCommand):
         num_earlier = _Stderr.num_lines
         return announce_if_slow(
             f"`{name}` is running: {purpose[:1].lower()}{purpose[1:]}",
-            is_needed=lambda: _Stderr.num_lines == num_earlier,
+            is_needed=lambda: is_first_rank() and _Stderr.num_lines == num_earlier,
         )
 
 
