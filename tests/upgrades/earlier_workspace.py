@@ -1,0 +1,65 @@
+"""What the archives of earlier workspaces contain, and how tests unpack and read them.
+
+An archive has these recipes, their sources, the folder ``workspace``, and `FACTS`:
+
+    photos      tars with captions, a judge, a takedown, labels, pinned packs and a checkpoint
+    stopped     a run that has stopped in the middle of its captions
+    estimated   only `estimate` has run
+    clips       clips with generated captions and transitions
+    painted     generated images
+    edits       generated outputs of edits
+"""
+
+import json
+import re
+import tarfile
+from pathlib import Path
+from typing import Any
+
+from tests.pipelines.projects import select
+
+ARCHIVES = Path(__file__).resolve().parent
+FACTS = "facts.json"  # It has the earlier server's `answered`, and the results of `read_results`.
+PATTERNS = {
+    "photos": range(12),
+    "stopped": range(12, 24),
+    "estimated": range(24, 48),
+    "clips": range(48, 50),
+    "painted": range(52, 55),
+    "edits": range(56, 59),
+}
+"""The numbers of each dataset's patterns (see `stand_in.draw_pattern`)."""
+FINISHED = ("photos", "clips", "painted", "edits")
+
+# These patterns of `photos` are special.
+LETTERBOXED = (1, 7)
+FORGOTTEN = 2
+DROPPED = 3
+RECAPTIONED = 4
+LABELLED = 5
+
+CORRECTED_CAPTION = "A person has corrected this caption."
+LABEL = "pretty"
+
+
+def unpack(folder: Path, server_url: str, format_number: int = 7) -> dict[str, Any]:
+    """Unpack an archive, point its recipes to a server, and return its `FACTS`."""
+    with tarfile.open(ARCHIVES / f"format-{format_number}.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    for recipe in folder.glob("*.yaml"):
+        recipe.write_text(re.sub(r"http://[\d.:]+/v1", server_url, recipe.read_text()))
+    return json.loads((folder / FACTS).read_text())
+
+
+def read_results(dataset: str) -> dict[str, Any]:
+    """Return the texts of a dataset's documents and the hashes of its files, by sample id."""
+    results = {}
+    documents = f"SELECT sample_ids[1], segments FROM documents WHERE dataset = '{dataset}'"
+    for sample_id, segments in select(f"{documents} AND error IS NULL"):
+        texts = [segment["text"] for segment in segments if segment["kind"] == "text"]
+        results[sample_id] = {"texts": texts}
+    if dataset != "clips":
+        hashes = f"SELECT sample_id, sha256 FROM results WHERE dataset = '{dataset}'"
+        for sample_id, sha256 in select(f"{hashes} AND status = 'kept'"):
+            results[sample_id]["sha256"] = sha256
+    return results

@@ -1,0 +1,101 @@
+"""Today's code continues a workspace that an earlier version has really written."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import nextscale
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.pins import list_pins
+from nextscale.infra.training.log import LOG, read_log
+from nextscale.pipelines.stages.score.fitted.labels import load_labels
+from tests.pipelines.projects import command, select
+from tests.processes import run_code
+from tests.upgrades import earlier_workspace as earlier
+
+pytestmark = pytest.mark.usefixtures("facts")
+
+
+def list_files():
+    return {path: path.read_bytes() for path in Path("workspace").rglob("*") if path.is_file()}
+
+
+def list_caption_runs():
+    """Return the records of the runs that have computed captions."""
+    return sorted(Path("workspace/runs").glob("*-captions-*.json"))
+
+
+def select_photo(columns, number):
+    return select(f"SELECT {columns} FROM results WHERE key LIKE '%/{number:05d}'")
+
+
+@pytest.mark.parametrize("dataset", earlier.FINISHED)
+def test_a_finished_dataset_keeps_its_paid_results(dataset, facts, server):
+    caption_runs = list_caption_runs()
+    command("curate", f"{dataset}.yaml")
+    assert server.answered == []
+    assert list_caption_runs() == caption_runs
+    assert earlier.read_results(dataset) == facts["results"][dataset]
+
+
+@pytest.mark.parametrize("dataset", ["stopped", "estimated"])
+def test_an_unfinished_dataset_only_pays_for_the_missing_answers(dataset, facts, server):
+    patterns = set(earlier.PATTERNS[dataset])
+    paid = {number for _, number in facts["answered"]} & patterns
+    assert set() < paid < patterns
+
+    command("curate", f"{dataset}.yaml")
+    assert sorted(number for _, number in server.answered) == sorted(patterns - paid)
+    texts = [result["texts"][0] for result in earlier.read_results(dataset).values()]
+    assert len(texts) == len(patterns)
+    assert sum("old mosaic" in text for text in texts) == len(paid)
+
+
+def test_the_takedown_holds_when_its_tar_is_read_again(server):
+    Path("photos/00000.tar").touch()
+    command("curate", "photos.yaml")
+    assert server.answered == []
+    assert select("SELECT count(*) FROM results WHERE reason = 'forgotten'") == [1]
+    captions = select("SELECT caption FROM samples WHERE source = 'photos' AND error IS NULL")
+    assert len(captions) == len(earlier.PATTERNS["photos"]) - 1
+    assert f"Alt text {earlier.FORGOTTEN}" not in captions
+
+
+def test_labels_and_overrides_apply_to_new_decisions(server):
+    rule = {"name": "good", "keep": "quality = 4"}  # Only the earlier judge gives this score.
+    command("curate", "photos.yaml", f"decide.rules={json.dumps([rule])}")
+    assert server.answered == []
+    assert select_photo("status, reason", earlier.DROPPED) == [("rejected", "override")]
+
+    [recaptioned] = select_photo("sample_id", earlier.RECAPTIONED)
+    assert earlier.read_results("photos")[recaptioned]["texts"] == [earlier.CORRECTED_CAPTION]
+    [labelled] = select_photo("sample_id", earlier.LABELLED)
+    assert load_labels(Storage("workspace"), "photos", earlier.LABEL) == {labelled: True}
+
+
+def test_the_training_resumes_from_its_checkpoint_on_its_pinned_packs():
+    command("workspace", "gc", "photos.yaml", "--days", "0")
+    storage = Storage("workspace")
+    [(pin, run)] = list_pins(storage, "packs/photos-64").items()
+    pinned = nextscale.open_packs(storage.path(pin))
+    documents = [document for number in range(len(pinned)) for document in pinned[number].documents]
+    assert len(documents) == len(earlier.PATTERNS["photos"]) - 1  # Only the takedown applies.
+    [first_step] = read_log(storage.path(f"{run}/{LOG}"))
+
+    # DeepSpeed changes global state, so the training needs another process.
+    code = "from nextscale.pipelines.tools.commands.cli import main\n"
+    code += "os.chdir(sys.argv[1])\nsys.exit(main(sys.argv[2:]))"
+    changes = ("train.steps=2", f"train.packs={storage.path(pin)}")
+    run_code(code, Path.cwd(), "train", "photos.yaml", *changes)
+    steps = read_log(storage.path(f"{run}/{LOG}"))
+    assert steps[0] == first_step
+    assert [step["step"] for step in steps] == [1, 2]
+
+
+def test_a_workspace_of_format_6_is_refused_and_stays_unchanged():
+    for path in Path("workspace").rglob("_table.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 6}))
+    files = list_files()
+    assert "has the format 6" in command("curate", "photos.yaml", status=2)
+    assert list_files() == files
