@@ -90,7 +90,6 @@ def skip_rows(part_rows: int = PART_ROWS) -> None:
     counts = dict.fromkeys(("num_failed", "num_retried", "num_recovered"), "0")
 
     def compute(worker: workers.UnitWorker, unit: dict[str, Any]) -> workers.Work:
-        worker.answers = (unit["part"], None)
         num_rows = unit["num_rows"]
         return workers.Work(unit, num_rows, batches=[[num_rows, 0.0, 0.0]])
 

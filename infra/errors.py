@@ -30,7 +30,7 @@ class WrongValueError(ConfigError):
 
 
 class ConfirmationError(ConfigError):
-    """A command needs confirmation to discard or replace results. Nothing was changed."""
+    """A command needs confirmation to discard or replace results. Nothing is lost yet."""
 
     @property
     def problem(self) -> str:

@@ -26,7 +26,7 @@ from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.loaded_code import source_of
 from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
-from nextscale.infra.schema import column, digest
+from nextscale.infra.schema import REPLACED_PIXELS, column, digest
 from nextscale.operators.models.image_features import ImageFeatures
 
 T = TypeVar("T")
@@ -350,6 +350,9 @@ def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = No
     # Restore the columns that the operator was not allowed to see.
     columns = dict(zip(batch.column_names, batch.columns, strict=True))
     columns |= dict(zip(result.column_names, result.columns, strict=True))
+    decoded = {"image", "input_image"}.intersection(batch.column_names)
+    if not all(columns[name].equals(batch[name]) for name in decoded):
+        columns[REPLACED_PIXELS] = pa.nulls(len(batch))  # Answers about the files are not valid.
     return _remove_nan(pa.table(columns), operator.writes)
 
 

@@ -47,7 +47,7 @@ def mix(
         recipes, later_recipes = check_mixture(mixture, path.parent, yes)
         with open_session([*recipes.values(), *later_recipes], ray_address, num_cpus):
             # Ray Data: each dataset runs its own DAG, up to `extract_codes`.
-            build_datasets(recipes, later_recipes)
+            build_datasets(recipes, later_recipes, yes=yes)
 
             account = Account(str(name), mixture.name)
             with leases.use_workspace(mixture.storage), charge_to(account):

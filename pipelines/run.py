@@ -28,8 +28,9 @@ from nextscale.operators.operator import asks_model
 from nextscale.pipelines import conversations, edits, images, texts, videos, web_pages
 from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.checks.endpoints import check_cluster, check_endpoints, prepare_models
-from nextscale.pipelines.checks.expensive_results import protect_results
+from nextscale.pipelines.checks.expensive_results import log_upgrades, protect_results
 from nextscale.pipelines.checks.inputs import check_inputs
+from nextscale.pipelines.checks.replaced_results import protect_paid_results
 from nextscale.pipelines.checks.small_images import describe_small_images
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
@@ -53,6 +54,7 @@ from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.summary.result import RunResult
 from nextscale.pipelines.summary.subset import save_summary
+from nextscale.pipelines.upgrade import needs_upgrade, upgrade_workspace
 
 logger = logging.getLogger(__name__)
 
@@ -96,12 +98,12 @@ def run(
             session, it is used and left open. Otherwise, a session starts on this machine when
             there is enough work.
         num_cpus: The number of CPUs for a session on this machine. Default: all.
-        yes: Whether expensive results may be recomputed if their parameters have changed.
+        yes: Whether expensive results may be computed or paid for again.
         name: The recipe's name in the SQL view ``runs``. Default: the name of the dataset.
 
     Raises:
         ConfigError: If the recipe or its sources have a mistake. This is checked before any work.
-        ConfirmationError: If the run needs ``yes``. This is also checked before any work.
+        ConfirmationError: If the run needs ``yes``. This is checked before any expensive work.
         NextscaleError: If a store or a custom operator fails. It is also the base class of the
             other two errors.
     """
@@ -111,6 +113,7 @@ def run(
         plan = check(recipe, with_tokens="tokenize" in steps)
         train_config(recipe)  # Report mistakes in the `train` section before any work starts.
         _check_level(recipe, plan, steps)
+        log_upgrades(recipe.storage, plan.outdated)
         if not yes:
             protect_results(recipe.storage, plan.outdated)
 
@@ -120,7 +123,7 @@ def run(
         with open_run(recipe, name, ray_address, num_cpus, planned) as confirm_lease:
             # Wait until the workers fit into the cluster, and prepare their models.
             require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
-            tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name)
+            tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name, yes=yes)
         versions.remove_expired(recipe.storage, tables)
 
         packs = tables.get(Tables.PACKS.of(recipe.tokens_name))
@@ -177,11 +180,13 @@ def _update_tables(
     listings: Listings,
     confirm_lease: Callable[[], None],
     name: str,
+    *,
+    yes: bool,
 ) -> dict[str, TableRecord]:
     """Update the tables of the given steps, and return their records by table name.
 
     ``confirm_lease`` raises an error if the run has lost its lease on the workspace. ``name``
-    identifies the recipe in error messages.
+    identifies the recipe in error messages. ``yes`` is as for `run`.
     """
     tables: dict[str, TableRecord] = {}
     current_stage = ""
@@ -194,6 +199,8 @@ def _update_tables(
         if stage != current_stage:
             logger.info(stage)  # This is the heading of the progress lines that follow.
             current_stage = stage
+        if not yes:
+            protect_paid_results(recipe, table)
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 
@@ -246,6 +253,9 @@ def open_run(
         A function that raises LeaseLostError if this process has lost the lease.
     """
     storage = recipe.storage
+    if needs_upgrade(storage):
+        with open_session([recipe], ray_address, num_cpus):
+            upgrade_workspace(storage)
     with (
         leases.use_workspace(storage, planned) as confirm_lease,
         charge_to(Account(name or recipe.dataset, recipe.dataset, recipe.prices)),

@@ -200,6 +200,9 @@ CASES = {
         r"curate of 2 images: # s\npack of 2 images: # s\nstatus: # s",
         needs=("siglip2", "smolvlm"),
     ),
+    "stored_answers": Case(
+        "stored_answers 8", r"first run +8 requests(?s:.*)moved files +0 requests"
+    ),
     "text_match": Case(
         "text_match <decoder_assets> <tiny_encoder>", r"long captions, COCO: \d of 1 rejected"
     ),

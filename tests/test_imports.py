@@ -222,6 +222,7 @@ LAYERS = [
     "stages",
     *("images", "videos", "edits", "texts", "web_pages", "conversations"),
     "checks",
+    "upgrade",
     "run",
     "mixing",
     "mixtures",

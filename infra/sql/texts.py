@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from nextscale.infra.schema import OVERRIDE, SOURCE_TEXTS
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.tables.stored_files import Files
@@ -20,6 +21,7 @@ _MAIN_TEXTS: dict[str, tuple[str, str]] = {
     Tables.OVERRIDES: ("caption", "'corrected'"),
     Tables.INHERITED_CAPTIONS: ("caption", "'inherited'"),
     Tables.CAPTIONS: ("text", f"if({_IS_COPY}, NULL, 'generated')"),
+    ANSWERS: ("if(kind = 'text', text, NULL)", "'generated'"),
 }
 # For each column with a list of further texts, this is SQL for an item's origin and metadata.
 _LISTS = {
@@ -55,7 +57,7 @@ def select_texts(storage: Storage, files: Files) -> str:
     The ``origin`` is null where the table of captions only repeats a text of an earlier table.
     """
     rows = scan_files(storage, files.paths)
-    text, origin = _MAIN_TEXTS.get(parse_table(files.paths[0]).kind, ("text", "'generated'"))
+    text, origin = _MAIN_TEXTS[parse_table(files.paths[0]).kind]
     selects = [
         f"SELECT sample_id, {text} AS text, {origin} AS origin, NULL AS metadata FROM {rows}"
     ]

@@ -31,7 +31,7 @@ from nextscale.infra.store import fence
 from nextscale.infra.store.providers import provider_of
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.record_format import check_workspace_format
+from nextscale.infra.tables.record_format import read_workspace_format
 
 logger = logging.getLogger(__name__)
 
@@ -229,7 +229,7 @@ def _hold_fenced(
     LeaseLostError once the lease is lost.
     """
     check_lease_support(storage)
-    check_workspace_format(storage)
+    read_workspace_format(storage)
     with hold(storage, table, row_spec, _report_removal, planned=planned) as confirm:
         write_fence = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
         with fence.fenced([write_fence]):

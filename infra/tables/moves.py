@@ -3,8 +3,8 @@
 A sample keeps its id when its table is renamed or divided differently, but it may then belong to
 another part. Each update of a source with such samples appends an entry to the log in its record.
 Later tables copy the logs of their inputs, which shows the moves that they have already followed.
-They look for reusable rows and stored answers in the logged parts. Any code that stores something
-by part must allow for such moves.
+They look for reusable rows in the logged parts. Any code that stores something by part must allow
+for such moves.
 """
 
 from collections.abc import Iterable, Sequence

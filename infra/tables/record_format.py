@@ -1,4 +1,4 @@
-"""The format of a workspace. nextscale neither reads nor changes one with another format."""
+"""The format of a workspace. Earlier formats are upgraded, and later ones are refused."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -8,25 +8,34 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 
-FORMAT = 7
-"""Increase it if ids change or earlier code would misread a record, but not for a new field."""
+FORMAT = 8
+"""Increase it if earlier code would misread or damage a workspace, but not for a new field.
+
+Each new format needs a step in `pipelines.upgrade` (see CONTRIBUTING.md).
+"""
+OLDEST_FORMAT = 7
+"""The first format that is upgraded. It never increases."""
 
 
-def check_record_format(storage: Storage, record: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a table's record, given as parsed JSON, has an unsupported format."""
-    if record.get("format", FORMAT) != FORMAT:
-        raise ConfigError(
-            f"the workspace {storage.root} has the format {record['format']}, but this version "
-            f"of nextscale reads format {FORMAT}: set `workspace` to a new folder and repeat any "
-            "`forget` there, or install the version that has written it"
-        )
+def check_record_format(storage: Storage, record: Mapping[str, Any]) -> int:
+    """Return the format of a table's record, given as JSON. Raises ConfigError if unsupported."""
+    found: int = record.get("format", FORMAT)
+    if OLDEST_FORMAT <= found <= FORMAT:
+        return found
+    fix = "install the version that has written it"
+    if found < OLDEST_FORMAT:
+        fix = f"set `workspace` to a new folder and repeat any `forget` there, or {fix}"
+    raise ConfigError(
+        f"the workspace {storage.root} has the format {found}, but this version of nextscale "
+        f"reads the formats {OLDEST_FORMAT} to {FORMAT}: {fix}"
+    )
 
 
-def check_workspace_format(storage: Storage) -> None:
-    """Raise ConfigError if the workspace has another format. Call this before writing to it."""
-    # All tables of a workspace have the same format, so the first record decides.
+def read_workspace_format(storage: Storage) -> int:
+    """Return a workspace's format, or raise ConfigError. Call this before writing to it."""
+    # Every workspace with results has samples, so their first record decides.
     for source in storage.names(Tables.SAMPLES):
         with suppress(FileNotFoundError, NotADirectoryError):
             record = storage.read_json(f"{Tables.SAMPLES.of(source)}/_table.json")
-            check_record_format(storage, record)
-            return
+            return check_record_format(storage, record)
+    return FORMAT

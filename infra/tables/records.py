@@ -236,7 +236,8 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
     # An unknown format must raise. After a None, the caller would overwrite the table.
     check_record_format(storage, raw)
     parts = tuple(_from_json(Part, part) for part in raw["parts"])
-    return _from_json(TableRecord, raw | {"parts": parts})
+    # All supported formats have the same records. A copy must not bring an earlier format back.
+    return _from_json(TableRecord, raw | {"parts": parts, "format": FORMAT})
 
 
 def _from_json(class_: type[Any], values: Mapping[str, Any]) -> Any:

@@ -14,18 +14,19 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.errors import WorkspaceBusyError
 from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import SUFFIX, without_media
 from nextscale.infra.store.storage import TEMPORARY, Storage
-from nextscale.infra.tables import leases
+from nextscale.infra.tables import answer_files, leases
 from nextscale.infra.tables.former_samples import FORMER, save_former_rows
 from nextscale.infra.tables.names import DRAWS, PINS, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import load_record, load_versions, replaced_unix_s
+from nextscale.infra.tables.records import load_record, replaced_unix_s
 
 KEEP_DAYS = 7.0
 RETENTION = "retention"
@@ -178,39 +179,11 @@ def _files_of(record: dict[str, Any]) -> set[str]:
 
 
 def unused_media(storage: Storage, keep_days: float, now_s: float) -> Iterator[Unused]:
-    """Yield the files of downloaded images, older than ``keep_days`` days, that no sample uses."""
+    """Yield the files of downloaded images, older than ``keep_days`` days, that nothing uses."""
     files = _own_files(storage, "media")
     used = _used_media(storage) if files else set()
     for path, size_bytes, modified_s in files:
         if WORKSPACE + path not in used and modified_s < now_s - keep_days * _DAY_S:
-            yield Unused(path, size_bytes)
-
-
-def unused_answers(
-    storage: Storage, tables: Iterable[str], keep_days: float, now_s: float
-) -> Iterator[Unused]:
-    """Yield the files of cached model answers whose part no longer exists in any table version.
-
-    The other answers stay, so that a resumed run or a changed table does not ask the model again.
-
-    Args:
-        storage: The workspace.
-        tables: The names of all its tables.
-        keep_days: Younger files are kept, because an interrupted run may still need them.
-        now_s: The current Unix time, in seconds.
-    """
-    files = _own_files(storage, "responses")
-    if not files:
-        return
-
-    used_folders: set[str] = set()
-    for table in tables:
-        for record in load_versions(storage, table).values():
-            used_folders.update(f"responses/{record.table}/{part.origin}" for part in record.parts)
-
-    for path, size_bytes, modified_s in files:
-        is_used = path.rpartition("/")[0] in used_folders
-        if not is_used and modified_s < now_s - keep_days * _DAY_S:
             yield Unused(path, size_bytes)
 
 
@@ -224,8 +197,14 @@ def unused_summaries(storage: Storage) -> Iterator[Unused]:
 
 
 def _used_media(storage: Storage) -> set[str]:
-    """Return the URIs of the downloads that any sample uses, in any version or unfinished run."""
+    """Return the URIs of the downloads that any sample uses, and of all generated images.
+
+    Samples count in any version or unfinished run.
+    """
     used: set[str] = set()
+    for path in answer_files.list_readable(storage, ["image"]):
+        images = storage.read_table(path, ["image"])["image"].drop_null()
+        used.update(pc.struct_field(images, "uri").unique().to_pylist())
     for path, _, _ in storage.find(Tables.SAMPLES):
         if path.endswith(SUFFIX) and is_own_file(path):
             with storage.open(path) as file:

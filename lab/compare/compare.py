@@ -95,7 +95,7 @@ def compare(
     unions = find_unions(settings.name, variants)
     started = time.time()
     with explain_errors(), _prepare_run(settings, variants, unions, ray_address, num_cpus, yes=yes):
-        selections = select_documents(settings.name, unions)
+        selections = select_documents(settings.name, unions, yes=yes)
         # An arm is a variant, or a random subset as its control. Each is trained once per seed.
         arms = make_arms(settings, [selections[variant.name] for variant in variants])
         recipe = unions[0].recipe
@@ -164,7 +164,7 @@ def _prepare_run(
     recipes = [variant.recipe for variant in variants] + list(mixed_in_recipes.values())
     with open_session(recipes, ray_address, num_cpus):
         for recipe in mixed_in_recipes.values():
-            run(recipe, "tokenize", yes=True)
+            run(recipe, "tokenize", yes=yes)
         with open_run(first_recipe, experiment.name, ray_address, num_cpus):
             require_pools(variants[0].recipe, outdated_tables)
             yield

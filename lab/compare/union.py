@@ -18,6 +18,7 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.lab.compare.variants import Variant
+from nextscale.pipelines.checks.replaced_results import protect_paid_results
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
 from nextscale.pipelines.engine.table import Table, load_existing, materialize
@@ -118,11 +119,14 @@ def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
     return unions
 
 
-def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDocuments]:
+def select_documents(
+    name: str, unions: Sequence[Union], *, yes: bool = False
+) -> dict[str, VariantDocuments]:
     """Curate and tokenize the data of the experiment ``name``. Return each variant's documents.
 
     Each of the ``unions`` is a dataset with all samples that any of its variants keeps. It is
-    curated once, and each variant then selects from it with its own decisions.
+    curated once, and each variant then selects from it with its own decisions. ``yes`` is as
+    for `run`.
     """
     baseline_recipe = unions[0].recipe
     storage = baseline_recipe.storage
@@ -132,7 +136,9 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDoc
             mixed_datasets.update(recipe.dataset for recipe, _ in variant.mixed)
     mixed_splits = tuple(load_split(storage, dataset) for dataset in sorted(mixed_datasets))
 
-    curated = [_curate_union(name, union, baseline_recipe, mixed_splits) for union in unions]
+    curated = [
+        _curate_union(name, union, baseline_recipe, mixed_splits, yes=yes) for union in unions
+    ]
     held_out = load_existing(storage, Tables.HELD_OUT.of(baseline_recipe.dataset))
 
     # `_tokenize` appends each (documents, tokens) to this cache, and reuses their image codes.
@@ -163,7 +169,7 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDoc
 
 
 def _curate_union(
-    name: str, union: Union, first: Recipe, others: tuple[Split, ...]
+    name: str, union: Union, first: Recipe, others: tuple[Split, ...], *, yes: bool
 ) -> tuple[TableRecord, dict[str, tuple[TableRecord, ...]]]:
     """Curate all samples that any variant keeps, and apply each variant's rules separately.
 
@@ -172,6 +178,7 @@ def _curate_union(
         union: The variants that share their documents.
         first: The recipe of the baseline's union, which chooses the held-out samples for all.
         others: The splits of the mixed-in datasets, which are searched for related samples.
+        yes: Whether expensive results may be paid for again without confirmation.
 
     Returns:
         The union's document table, and the decision tables of each variant by its name.
@@ -210,6 +217,8 @@ def _curate_union(
             decided = tuple(record for _, record in decisions.values())
             table = UnionDecision(table.table, {"decide": Decide()}, decided, held_out)
 
+        if not yes:
+            protect_paid_results(union.recipe, table)
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 

@@ -22,7 +22,7 @@ from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.intervals import Z_95
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.lab.edits.published import Benchmark, BenchmarkEdit, read_benchmark
-from nextscale.operators.vlm.request import SHORT_SIDE
+from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.pipelines.sources.source import failure
 
 logger = logging.getLogger(__name__)

@@ -1,18 +1,19 @@
 """Run the image encoder only for the images that have no stored embedding."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.fixed_batches import Inputs
 from nextscale.operators.models.image_features import ImageFeatures
 
 
 @dataclass(frozen=True)
 class MissingFeatures:
-    """Fill the nulls in an encoder's feature column. Without nulls, the encoder is not loaded.
+    """Fill the nulls in an encoder's feature column. Only these images are decoded and encoded.
 
     Recipes add this operator automatically, because a gate may have skipped a kept image.
     """
@@ -20,12 +21,14 @@ class MissingFeatures:
     version: ClassVar[int] = 1
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ImageFeatures.packages
+    not_in_output: ClassVar[tuple[str, ...]] = ("probe",)  # The phase's fingerprint covers it.
 
     encoder: ImageFeatures  # The encoder that computed the stored embeddings.
+    probe: Probe = field(default_factory=Probe)  # Settings for decoding the images.
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return (self.encoder.column, *self.encoder.reads)
+        return (self.encoder.column, *self.probe.reads)
 
     @property
     def writes(self) -> pa.Schema:
@@ -45,7 +48,8 @@ class MissingFeatures:
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Return the encoder's input for each row without features, and None for the others."""
         is_missing = batch[self.encoder.column].is_null()
-        inputs = iter(self.encoder.preprocess(batch.filter(is_missing)))
+        files = batch.select(list(self.probe.reads)).filter(is_missing)
+        inputs = iter(self.encoder.preprocess(self.probe(files)))
         return [next(inputs) if needs_input else None for needs_input in is_missing.to_pylist()]
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:

@@ -21,6 +21,7 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import (
     Operator,
     apply,
+    asks_model,
     encoder_of,
     has_two_steps,
     is_custom,
@@ -137,6 +138,10 @@ class FrameScores:
         return needs_device(self.operator)
 
     @property
+    def asks_model(self) -> bool:
+        return asks_model(self.operator)
+
+    @property
     def memory_gb(self) -> float:
         return getattr(self.operator, "memory_gb", 0.0)
 
@@ -209,6 +214,12 @@ class FrameScores:
         images = _with_errors([image is None for image in all_inputs])
         scored = apply(self.operator, images, all_inputs)
         return self._append(batch, images["error"], scored, sample_rows)
+
+    def questions(self, batch: pa.Table) -> list[tuple[int, Any]]:
+        """Return a judge's questions about all images, each with the row of its sample."""
+        images, sample_rows = self._flatten(batch)
+        questions = self.operator.questions(images)  # type: ignore[attr-defined]
+        return [(sample_rows[image], question) for image, question in questions]
 
     def _given_scores(self, batch: pa.Table) -> Sequence[float | None]:
         return given_numbers(batch, self.given) if self.given else [None] * len(batch)

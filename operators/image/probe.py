@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
@@ -89,8 +89,13 @@ class Probe:
         batch = batch.append_column(self.writes.field("image"), to_struct(images))
         return batch.append_column(self.writes.field("thumbnail"), to_struct(thumbnails))
 
-    def _open(self, data: bytes | None) -> tuple[dict[str, object], Pixels, Pixels]:
+    def _open(self, data: bytes | None) -> tuple[dict[str, Any], Pixels, Pixels]:
         """Decode a file into its metadata columns, pixels and thumbnail. Raises DecodeError."""
+        values, rgb = self.decode_file(data)
+        return values, rgb, thumbnail(rgb)
+
+    def decode_file(self, data: bytes | None) -> tuple[dict[str, Any], Pixels]:
+        """Return a file's metadata columns, and its pixels [h, w, 3]. Raises DecodeError."""
         if data is None:
             raise DecodeError("missing_bytes", "the row has no bytes to decode")
         decoded = decode(data, self.short_side, self.max_pixels, full_size=self.full_size)
@@ -126,7 +131,7 @@ class Probe:
         if decoded.unscaled is not None:
             all_pixels = decoded.unscaled.rgb if len(rgb) < height else rgb
             values[EDGE_SHARPNESS.name] = measure_sharpness(all_pixels)
-        return values, rgb, thumbnail(rgb)
+        return values, rgb
 
 
 def _contents(column: pa.ChunkedArray) -> Iterator[bytes | None]:

@@ -1,7 +1,7 @@
 """Get answers from a vision-language model, reusing the answers that the workspace has stored."""
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -9,18 +9,21 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError, UnusableAnswersError
-from nextscale.infra.schema import CAPTION_VARIANT, CORRECTED, OVERRIDE
+from nextscale.infra.schema import ANSWERS_COLUMN, CAPTION_VARIANT, CORRECTED, OVERRIDE
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.vlm.answer_watch import Unusable
+from nextscale.operators.vlm.answerer import Asked, decode_images, find_histories
 from nextscale.operators.vlm.asker import Asker, Reply
 from nextscale.operators.vlm.caption_style import GIVEN, FilledStyle
 from nextscale.operators.vlm.cleaning import clean_answer, clean_description
 from nextscale.operators.vlm.request import Question, RequestParameters
-from nextscale.operators.vlm.stored_answers import Answer, current_answers
+from nextscale.operators.vlm.stored_answers import (
+    Answer,
+    AnswerKey,
+    current_answers,
+    select_answers,
+)
 from nextscale.operators.vlm.text_match import check_text_encoder
-
-ANSWERS_COLUMN = "_answers"
-"""In a Ray dataset, this column has each row's answers by their keys, as JSON."""
 
 Failure = dict[str, str]
 """A row error with the fields stage, type and message."""
@@ -33,35 +36,71 @@ def failure(type_: str, message: str) -> Failure:
 
 def answer_questions(
     parameters: RequestParameters, batch: pa.Table, questions: Iterable[tuple[int, Question]]
-) -> dict[tuple[int, str], Answer | Failure]:
+) -> dict[AnswerKey, Answer | Failure]:
     """Answer questions from the stored answers (see `use_answers`), and ask the model for the rest.
 
-    In recipes and Ray datasets, a server has normally given all answers before.
+    In recipes and Ray datasets, a server has normally given all answers before, and they are in
+    the batch's `ANSWERS_COLUMN`.
 
     Args:
         parameters: The operator's model and engine settings.
-        batch: The rows that the questions are about. Answers are stored by their ``sample_id``.
+        batch: The rows that the questions are about.
         questions: Pairs of a row index and a question. Equal questions are only sent once.
 
     Returns:
-        An answer or a row error for each (row index, `Question.key`).
+        An answer or a row error for each `Question.key`.
 
     Raises:
         ServerUnavailableError: No server has answered for ``wait_s``.
         UnusableAnswersError: Nearly all answers fail a check.
     """
-    asked = {(row, question.key): question for row, question in questions}
-    if not asked:
-        return {}
+    asked = {item.question.key: item for item in with_sample_ids(batch, questions)}
+    handed = read_handed(batch)
+    answers = {key: Answer(**handed[str(key)]) for key in asked if str(key) in handed}
+    missing = [item for key, item in asked.items() if key not in answers]
+    if missing:
+        answers |= _find_or_ask(parameters, missing)
+    return {key: _to_result(answers.get(key)) for key in asked}
 
-    known = _find_known_answers(parameters, batch)
-    answers = {
-        (row, key): question.find_answer(known[row]) for (row, key), question in asked.items()
-    }
-    missing = {place: asked[place] for place, answer in answers.items() if answer is None}
-    if missing and (parameters.sends_requests or parameters.runs_model):
-        answers |= _ask_and_store(parameters, batch, missing)
-    return {place: _to_result(answer) for place, answer in answers.items()}
+
+def read_sample_ids(batch: pa.Table) -> list[str | None]:
+    """Return the id of each row's sample, or None for each row of a batch without ids."""
+    if "sample_id" not in batch.column_names:
+        return [None] * len(batch)
+    return list(batch["sample_id"].to_pylist())
+
+
+def with_sample_ids(batch: pa.Table, questions: Iterable[tuple[int, Question]]) -> list[Asked]:
+    """Replace the row index of each question by the id of its sample."""
+    sample_ids = read_sample_ids(batch)
+    return [Asked(question, sample_ids[row]) for row, question in questions]
+
+
+def read_handed(batch: pa.Table) -> dict[str, dict[str, Any]]:
+    """Return the fields of all answers in a batch's `ANSWERS_COLUMN`, by their keys as texts."""
+    handed: dict[str, dict[str, Any]] = {}
+    if ANSWERS_COLUMN in batch.column_names:
+        for text in batch[ANSWERS_COLUMN].drop_null().to_pylist():
+            handed |= json.loads(text)
+    return handed
+
+
+def hand_over(
+    earlier: Sequence[str | None],
+    keys: Iterable[tuple[int, AnswerKey]],
+    answers: Mapping[AnswerKey, Answer],
+) -> pa.Array:
+    """Return `ANSWERS_COLUMN` for some rows.
+
+    Args:
+        earlier: The value of each row so far, with the answers for earlier operators.
+        keys: Pairs of a row index and the key of one of its questions.
+        answers: The answer for each key.
+    """
+    rows = [json.loads(text or "{}") for text in earlier]
+    for row, key in keys:
+        rows[row][str(key)] = vars(answers[key])
+    return pa.array(map(json.dumps, rows), pa.string())
 
 
 def prepare_models(parameters: RequestParameters) -> None:
@@ -74,61 +113,57 @@ def prepare_models(parameters: RequestParameters) -> None:
         check_text_encoder(parameters.match_encoder)
 
 
-def _find_known_answers(parameters: RequestParameters, batch: pa.Table) -> list[dict[str, Answer]]:
-    """Return the answers that exist for each row of a batch, by their keys."""
-    if ANSWERS_COLUMN in batch.column_names:
-        rows = [json.loads(text) for text in batch[ANSWERS_COLUMN].to_pylist()]
-        return [{key: Answer(**fields) for key, fields in row.items()} for row in rows]
+def _to_result(answer: Answer | None) -> Answer | Failure:
+    if answer is None:
+        return failure("not_answered", "the stored answers do not contain this request")
+    return answer.error or answer
 
+
+def _find_or_ask(parameters: RequestParameters, asked: Sequence[Asked]) -> dict[AnswerKey, Answer]:
+    """Return the stored answers to distinct questions, and new ones if the operator may ask."""
     stored = current_answers()
     if stored is None and parameters.engine == "vllm":
         raise ConfigError(
             "`engine: vllm` only works in a recipe's tables and on a Ray dataset: run "
             "`vllm serve`, and use the engine openai"
         )
-    if stored is None:
-        return [{}] * len(batch)
-    sample_ids = batch["sample_id"].to_pylist()
-    by_sample = stored.find(sample_ids)
-    return [by_sample.get(sample_id, {}) for sample_id in sample_ids]
+    answers = select_answers(find_histories(stored, asked)) if stored else {}
+    may_ask = parameters.sends_requests or parameters.runs_model
+    questions = {}
+    for question, _ in asked:
+        if may_ask and question.key not in answers:
+            error = decode_images(question)
+            if error:
+                answers[question.key] = error
+            else:
+                questions[question.key] = question
 
-
-def _to_result(answer: Answer | None) -> Answer | Failure:
-    if answer is None:
-        return failure("not_answered", "the stored answers do not contain this request")
-    return failure(answer.error_type, answer.text) if answer.error_type else answer
-
-
-def _ask_and_store(
-    parameters: RequestParameters, batch: pa.Table, questions: Mapping[tuple[int, str], Question]
-) -> dict[tuple[int, str], Answer]:
-    """Ask the model, and store the answers that have arrived, even after an exception."""
-    distinct = {key: question for (_, key), question in questions.items()}
-    replies: dict[str, Reply] = {}
-    stored = current_answers()
+    replies: dict[AnswerKey, Reply] = {}
     try:
-        if parameters.sends_requests:
-            _ask_server(parameters, distinct, replies)
-        else:
-            _ask_local_model(parameters, distinct, replies)
+        if questions:
+            ask = _ask_server if parameters.sends_requests else _ask_local_model
+            ask(parameters, questions, replies)
     except UnusableAnswersError:
         replies.clear()  # The next run asks again, after the user has repaired the cause.
         raise
-    finally:
+    finally:  # The answers that have arrived are stored even after an exception.
         if stored:
-            sample_ids = batch["sample_id"].to_pylist()
-            final = [
-                (row, key) for row, key in questions if key in replies and replies[key].is_final
-            ]
-            stored.add({(sample_ids[row], key): replies[key].answer for row, key in final})
-    answers = {(row, key): replies[key].answer for row, key in questions}
-    if stored is None:  # Another call would ask again, and should still give the same rows.
-        return {place: replace(answer, latency_s=None) for place, answer in answers.items()}
+            for question, sample_id in asked:
+                reply = replies.get(question.key)
+                if reply and reply.is_final:
+                    stored.add(question.key, reply.answer, sample_id)
+            stored.save()
+
+    for key, (answer, _) in replies.items():
+        # Without a store, another call would ask again, and should still give the same rows.
+        answers[key] = answer if stored else replace(answer, latency_s=None)
     return answers
 
 
 def _ask_server(
-    parameters: RequestParameters, questions: Mapping[str, Question], replies: dict[str, Reply]
+    parameters: RequestParameters,
+    questions: Mapping[AnswerKey, Question],
+    replies: dict[AnswerKey, Reply],
 ) -> None:
     """Add the server's replies to ``replies`` as they arrive, under the keys of their questions."""
     with Asker(parameters) as asker:
@@ -144,7 +179,9 @@ def _ask_server(
 
 
 def _ask_local_model(
-    parameters: RequestParameters, questions: Mapping[str, Question], replies: dict[str, Reply]
+    parameters: RequestParameters,
+    questions: Mapping[AnswerKey, Question],
+    replies: dict[AnswerKey, Reply],
 ) -> None:
     """Add the local model's replies to ``replies``, under the keys of their questions."""
     from nextscale.operators.vlm.local_model import answer_all  # This imports PyTorch.
@@ -172,7 +209,7 @@ def corrected_captions(batch: pa.Table) -> list[dict[str, Any] | None]:
 def to_variant(
     filled: FilledStyle, answer: Answer | Failure | None, language: str | None
 ) -> dict[str, Any]:
-    """Clean and check one caption, and return it with the fields of `CAPTION_VARIANT`.
+    """Clean and check a caption, and return the fields of `CAPTION_VARIANT`, and its ``model``.
 
     Args:
         filled: The caption's style, filled with the sample's values.
@@ -192,6 +229,7 @@ def to_variant(
     text = clean_answer(answer.text) if filled.style.is_given else clean_description(answer.text)
     return variant | {
         "text": text,
+        "model": answer.model,
         "num_tokens": answer.num_tokens,
         "num_prompt_tokens": answer.num_prompt_tokens,
         "latency_s": answer.latency_s,

@@ -37,7 +37,7 @@ class Reply(NamedTuple):
     @property
     def is_final(self) -> bool:
         """Whether to store the answer for later runs. A retry asks the other questions again."""
-        return self.answer.error_type is None and UNREADABLE not in self.failed_checks
+        return self.answer.error is None and UNREADABLE not in self.failed_checks
 
 
 class Asker:

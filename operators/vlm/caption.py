@@ -16,10 +16,10 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels, images_of
-from nextscale.infra.recipe_paths import as_written
-from nextscale.infra.schema import CAPTIONS, CHOICES, ROUTED_STYLE
-from nextscale.operators.columns import append_rows
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.schema import CAPTIONS, CHOICES, ROUTED_STYLE, SHOWN_PART
+from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures, TokenIds, features_of
 from nextscale.operators.vlm.answers import (
     Failure,
@@ -40,6 +40,7 @@ from nextscale.operators.vlm.caption_style import (
 )
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.shown import Shown, show_column, show_file
 from nextscale.operators.vlm.text_match import MISMATCH, match_tokenized, tokenize_answers
 
 _GIVEN_STYLE = Style(name=GIVEN)
@@ -80,6 +81,7 @@ class Caption(RequestParameters):
         [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
     version: ClassVar[int] = 9
+    not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "probe")
 
     # Where captions come from. `given` uses the caption that came with the sample. `openai` asks an
     # OpenAI-compatible endpoint. `transformers` runs the model in the workers. `vllm` starts vLLM
@@ -95,6 +97,9 @@ class Caption(RequestParameters):
     styles: tuple[Style, ...] = ()
     per_image: int = 1  # Number of styles that each image draws, by their weights.
     style_seed: int = 0  # Seed for drawing the styles.
+    # Decodes the `bytes` of the images whose answers are not stored. Without it, the operator reads
+    # the column `image`. Set automatically.
+    probe: Probe | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -134,13 +139,17 @@ class Caption(RequestParameters):
     @property
     def reads(self) -> tuple[str, ...]:
         """Columns that this engine needs."""
-        image = () if self.engine == "given" else ("image",)
+        image = () if self.engine == "given" else (self._image_column,)
         features = (self.encoder.column,) if self.encoder else ()
         return (*image, *features, *self._value_columns)
 
     @property
     def preprocess_reads(self) -> tuple[str, ...]:
-        return ("image", *self._value_columns)
+        return (self._image_column, *self._value_columns)
+
+    @property
+    def _image_column(self) -> str:
+        return "bytes" if self.probe else "image"
 
     def prepare(self) -> None:
         prepare_models(self)
@@ -164,7 +173,7 @@ class Caption(RequestParameters):
             variants = []
             generated = []
             for filled, question in plan:
-                answer = answers[row, question.key] if question else None
+                answer = answers[question.key] if question else None
                 variants.append(to_variant(filled, answer, self.language))
                 if question:
                     generated.append(variants[-1])
@@ -196,7 +205,7 @@ class Caption(RequestParameters):
             if self.optional and self.engine == "given" and selected["checks"]:
                 rows[row] = _NO_CAPTION | {"checks": selected["checks"]}
             elif errors[row] is None:
-                rows[row] = selected | self._source(styles[selected["style"]])
+                rows[row] = selected | self._source(styles[selected["style"]], selected["model"])
             if len(variants) > 1:
                 rows[row]["variants"] = variants
         return append_rows(batch, self.writes, rows, errors)
@@ -259,7 +268,7 @@ class Caption(RequestParameters):
         """
         plans: dict[int, Plan] = {}
         rows = self._read_values(batch)
-        images = [None] * len(batch) if self.engine == "given" else images_of(batch)
+        images = [None] * len(batch) if self.engine == "given" else self._show(batch, errors)
         corrected = corrected_captions(batch)
 
         for row, values in enumerate(rows):
@@ -295,9 +304,19 @@ class Caption(RequestParameters):
                 for filled in filled_styles:
                     question = None
                     if not filled.style.is_given:
-                        question = self.request_text(filled, (image,))
+                        question = self.request_text(filled, image)
                     plans[row].append((filled, question))
         return plans
+
+    def _show(self, batch: pa.Table, errors: list[Failure | None]) -> list[Shown | None]:
+        """Return the image of each row. A damaged file may get an entry in ``errors`` instead."""
+        probe = self.probe
+        if probe is None:
+            return show_column(batch, "image")
+        has_crops = SHOWN_PART in batch.column_names
+        crops = batch[SHOWN_PART].to_pylist() if has_crops else [None] * len(batch)
+        files = zip(batch["bytes"].fill_null(b"").to_pylist(), crops, strict=True)
+        return compute_rows(errors, "probe", files, lambda file: show_file(file[0], probe, file[1]))
 
     def _fill_routed_styles(self, values: dict[str, Any]) -> list[FilledStyle]:
         """Return the style whose `when` a row meets, or else the styles without a condition.
@@ -329,13 +348,13 @@ class Caption(RequestParameters):
                 plan.append((filled, None))
         return plan
 
-    def _source(self, style: Style) -> dict[str, str | None]:
+    def _source(self, style: Style, answered_by: str | None) -> dict[str, str | None]:
         """Return the columns that record which engine, model and prompt produced a caption."""
         if style.is_given:
             return {"engine": GIVEN, "model": None, "prompt_hash": None}
         return {
             "engine": self.engine,
-            "model": as_written(self.model),
+            "model": self.model_of(answered_by),
             "prompt_hash": self.prompt_hash(style),
         }
 

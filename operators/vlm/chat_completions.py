@@ -54,6 +54,7 @@ def read_completion(body: Any, latency_s: float, *, with_probabilities: bool = F
             finish_reason=finish_reason if isinstance(finish_reason, str) else None,
             num_prompt_tokens=_valid_count(usage.get("prompt_tokens")),
             latency_s=latency_s,
+            model=_valid_name(body.get("model")),
         )
     except (LookupError, TypeError, AttributeError):
         raise ValueError("not a chat completion") from None
@@ -65,6 +66,11 @@ def read_completion(body: Any, latency_s: float, *, with_probabilities: bool = F
 def _valid_count(value: Any) -> int | None:
     """Return a token count from a server, or None unless it is a non-negative int32."""
     return value if type(value) is int and 0 <= value < 2**31 else None
+
+
+def _valid_name(value: Any) -> str | None:
+    """Return the name of a model from a server, or None unless it is a printable text."""
+    return value if isinstance(value, str) and value and value.isprintable() else None
 
 
 def _probabilities(body: Any) -> list[dict[str, float]]:

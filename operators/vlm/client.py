@@ -43,6 +43,7 @@ MAX_OUTAGES = 8
 # After this many refusals, a request may be too large for a quota, which a probe then shows.
 MAX_REFUSALS = 12
 KEEP_ALIVE_S = 4.0  # vLLM and llama.cpp close idle connections after 5 seconds.
+HOW_TO_CONTINUE = ", and run the same command again to continue"
 _MAX_EXCERPT_CHARACTERS = 300
 
 # The limits belong to the process, so that the client of the next batch continues with them.
@@ -316,7 +317,7 @@ class Client:
             duration = "" if is_mistake else f" for {wait_s:g} s (`wait_s`)"
             message = (
                 f"the server {server.url} has not answered{duration}: {error.message}. Check the "
-                "server, and run the same command again to continue"
+                f"server{HOW_TO_CONTINUE}"
             )
             self._stop(ServerUnavailableError(message))
             raise asyncio.CancelledError

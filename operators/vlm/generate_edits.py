@@ -26,6 +26,7 @@ class GenerateEdits(GenerateImages):
     """
 
     reads: ClassVar[tuple[str, ...]] = ("files", "input_bytes", "caption", "metadata", "error")
+    varies_by_row: ClassVar[bool] = False  # The key of an edit has the paths of its inputs.
 
     # Width and height of the outputs, in the endpoint's notation. With null, the server chooses. A
     # fixed size may stretch or crop the images.

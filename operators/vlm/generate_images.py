@@ -4,21 +4,32 @@ import base64
 import binascii
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import wait
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from typing import Any, ClassVar
 
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import digest, hash_file
+from nextscale.infra.schema import WORKSPACE, digest, hash_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.accounting import USED
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.columns import append_results
 from nextscale.operators.image.blocklist import Blocklist, listed_error
+from nextscale.operators.vlm.answers import read_sample_ids
 from nextscale.operators.vlm.client import Client, Request
 from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
+from nextscale.operators.vlm.stored_answers import (
+    SAVE_S,
+    Answer,
+    AnswerKey,
+    StoredAnswers,
+    current_answers,
+)
 from nextscale.operators.vlm.trial import require_answer
 from nextscale.operators.web.download_images import (
     LOCATION,
@@ -29,21 +40,25 @@ from nextscale.operators.web.download_images import (
 )
 
 TEST_PROMPT = "A white disc on a blue ground."
+_STAGE = "generate"
 
 
 @dataclass(frozen=True, kw_only=True)
 class GenerateImages(Endpoint):
     """Generate an image for each caption, store it in the workspace, and point the row to it.
 
-    The endpoint must implement OpenAI's images API (``/images/generations``). Row errors have the
-    stage ``generate``, and the type no_caption or the type of an `EndpointError`. Raises
-    ConfigError for invalid parameters.
+    The endpoint must implement OpenAI's images API (``/images/generations``). Each row with the
+    same caption gets its own image. Row errors have the stage ``generate``, and the type no_caption
+    or the type of an `EndpointError`. Raises ConfigError for invalid parameters.
     """
 
     reads: ClassVar[tuple[str, ...]] = (*LOCATION, "caption", "metadata", "error")
     writes: ClassVar[pa.Schema] = DownloadImages.writes
     version: ClassVar[int] = 1
     sends_requests: ClassVar[bool] = True
+    asks_model: ClassVar[bool] = True
+    # Whether rows with equal requests get different images, so that their keys identify them.
+    varies_by_row: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace", "blocklist")
 
     # URL of the endpoint without `/images/…`, such as `http://localhost:8000/v1`, or a
@@ -58,63 +73,133 @@ class GenerateImages(Endpoint):
     blocklist: Blocklist | None = None  # Listed inputs are never sent. Set automatically.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        """Generate missing images. A row keeps its earlier image if its request is unchanged."""
+        """Generate the images that the workspace does not have yet."""
         errors = batch["error"].to_pylist()
-        previous = previous_rows(batch)
-        captions = batch["caption"].to_pylist()
-        inputs = {row: self._inputs(batch, row) for row, error in enumerate(errors) if not error}
-        matcher = self.blocklist.open() if self.blocklist else None
-        hashes = {row: list(map(hash_file, files)) for row, files in inputs.items()}
-        removed = forgotten.find(Storage(self.workspace), chain.from_iterable(hashes.values()))
+        stored = current_answers() or StoredAnswers(Storage(self.workspace))
+        keys = self.plan(batch, errors)
 
-        requests = {}
-        descriptions = {}
-        stored_images = {}
+        # A table of format 7 that was finished after the upgrade has images that the store lacks.
+        downloads = {}
+        for row, previous in enumerate(previous_rows(batch)):
+            earlier = previous.get("downloads")
+            if row in keys and earlier and earlier[0]["message"] == keys[row].subject:
+                [downloads[row]] = earlier
+                del keys[row]
+
+        answers = stored.find(keys.values())
+        missing = {key: row for row, key in keys.items() if key not in answers}
+        answers |= self._generate(batch, missing, stored)
+        for row, key in keys.items():
+            errors[row] = answers[key].error
+            if errors[row] is None:
+                downloads[row] = self._to_download(key, answers[key], stored.store.storage)
+
+        results = [[downloads[row]] if row in downloads else [] for row in range(len(batch))]
+        batch = self._point_to(batch, downloads)
+        return append_results(batch, self.writes, {"downloads": results}, errors)
+
+    def plan(self, batch: pa.Table, errors: list[Any]) -> dict[int, AnswerKey]:
+        """Return the key of each row's image. A row that gets none has an entry in ``errors``."""
+        inputs = {row: self._inputs(batch, row) for row, error in enumerate(errors) if not error}
+        hashes = {row: tuple(map(hash_file, files)) for row, files in inputs.items()}
+        removed = forgotten.find(Storage(self.workspace), chain.from_iterable(hashes.values()))
+        matcher = self.blocklist.open() if self.blocklist else None
+        names = {"key", "occurrence", "caption", "metadata"}.intersection(batch.column_names)
+        samples = batch.select(sorted(names)).to_pylist()
+
+        keys = {}
         for row in inputs:
-            caption = captions[row] or ""
-            descriptions[row] = f"request {digest(caption, *hashes[row])}"
-            earlier_images = previous[row].get("downloads")
-            listed_kind = matcher and matcher.match(batch["metadata"][row].as_py(), (), inputs[row])
+            caption = samples[row]["caption"] or ""
+            listed_kind = matcher and matcher.match(samples[row]["metadata"], (), inputs[row])
             if removed.intersection(hashes[row]):
                 errors[row] = forgotten.ERROR  # A removed image must not reach a server again.
-            elif earlier_images and earlier_images[0]["message"] == descriptions[row]:
-                [stored_images[row]] = earlier_images
             elif listed_kind:
                 errors[row] = listed_error(listed_kind)
             elif caption.strip():
-                try:
-                    requests[row] = self._request(caption, inputs[row])
-                except DecodeError as error:
-                    errors[row] = _failure(error.type, f"an input image: {error}")
+                subject = f"request {digest(caption, *hashes[row])}"
+                key = self.identify_image(subject, vars(self), samples[row])
+                keys[row] = key._replace(content_hashes=hashes[row])
             else:
-                errors[row] = _failure("no_caption", "the row has no text from which to generate")
+                message = "the row has no text from which to generate"
+                errors[row] = {"stage": _STAGE, "type": "no_caption", "message": message}
+        return keys
 
-        started_s = time.time()
-        images: dict[int, bytes] = {}
-        with Client(self, probe=self._test_request()) as client:
-            futures = {row: client.submit(request) for row, request in requests.items()}
-            for row, future in futures.items():
-                result = future.result()
+    @classmethod
+    def identify_image(
+        cls, subject: str, settings: Mapping[str, Any], sample: Mapping[str, Any]
+    ) -> AnswerKey:
+        """Return the key under which an image is stored.
+
+        Args:
+            subject: Names the prompt and the input images.
+            settings: The fields of the operator.
+            sample: The image's row of `samples`.
+        """
+        question = [subject, *(settings[name] for name in ("model", "size", "options"))]
+        if cls.varies_by_row:
+            question += [sample.get("key"), sample.get("occurrence")]
+        return AnswerKey("image", subject, digest(canonical(question)))
+
+    def _generate(
+        self, batch: pa.Table, rows: Mapping[AnswerKey, int], stored: StoredAnswers
+    ) -> dict[AnswerKey, Answer]:
+        """Request the image of one row for each key. Those that arrive are stored in any case."""
+        answers = {}
+        requests = {}
+        for key, row in rows.items():
+            try:
+                requests[key] = self._request(
+                    batch["caption"][row].as_py(), self._inputs(batch, row)
+                )
+            except DecodeError as error:
+                answers[key] = Answer.from_error(error.type, f"an input image: {error}", _STAGE)
+        if not requests:
+            return answers
+
+        sample_ids = read_sample_ids(batch)
+        arrived: dict[AnswerKey, bytes | EndpointError] = {}
+
+        def save() -> None:
+            images = {}
+            for key in arrived.copy():  # The client's thread may add more.
+                result = arrived.pop(key)
                 if isinstance(result, EndpointError):
-                    errors[row] = _failure(result.type, result.message)
+                    answers[key] = Answer.from_error(result.type, result.message, _STAGE)
                 else:
-                    images[row] = result
-        USED["generated_images"] += len(images)
+                    images[key] = result
+            USED["generated_images"] += len(images)
+            locations = write_images(stored.store.storage.root, images.values()) if images else []
+            for key, location in zip(images, locations, strict=True):
+                image = location | {"unix_s": time.time()}
+                answers[key] = Answer(self.addresses[0], None, None, model=self.model, image=image)
+                hashes = (*key.content_hashes, location["content_hash"])
+                stored.add(key._replace(content_hashes=hashes), answers[key], sample_ids[rows[key]])
+            stored.save()
 
-        # The column `downloads` records each image's location, as it does for downloaded images.
-        locations = write_images(self.workspace, images.values()) if images else []
-        provenance = {
-            "status": "ok",
-            "unix_s": started_s,
-            "url": f"{self.addresses[0]} {self.model}",
-        }
-        for row, location in zip(images, locations, strict=True):
-            stored_images[row] = location | provenance | {"message": descriptions[row]}
-        results = [
-            [stored_images[row]] if row in stored_images else [] for row in range(len(batch))
-        ]
-        batch = self._point_to(batch, stored_images)
-        return append_results(batch, self.writes, {"downloads": results}, errors)
+        try:
+            with Client(self, probe=self._test_request()) as client:
+                waiting = {
+                    client.submit(request, partial(arrived.__setitem__, key))
+                    for key, request in requests.items()
+                }
+                while waiting:
+                    done, waiting = wait(waiting, SAVE_S)
+                    for future in done:
+                        future.result()
+                    save()
+        finally:
+            save()
+        return answers
+
+    def _to_download(self, key: AnswerKey, answer: Answer, owner: Storage) -> dict[str, Any]:
+        """Describe a generated image like a downloaded one. ``owner`` is the workspace with it."""
+        location = dict(answer.image or {})
+        if owner != Storage(self.workspace):  # An estimate has a temporary workspace.
+            path = location["uri"].removeprefix(WORKSPACE)
+            image = owner.read(path, location["offset"], location["length"])
+            location |= write_images(self.workspace, [image])[0]
+        url = f"{answer.text} {answer.model}"
+        return location | {"status": "ok", "url": url, "message": key.subject}
 
     def try_servers(self, *, is_other_node: bool = False) -> None:
         """Generate one image on each server. Raises ConfigError with a fix if that fails."""
@@ -152,8 +237,3 @@ def read_image(body: Any, _latency_s: float) -> bytes:
             "the response contains no image in base64 (some endpoints need "
             "`options: {response_format: b64_json}`)"
         ) from None
-
-
-def _failure(type_: str, message: str) -> dict[str, str]:
-    """Return a row error with the stage ``generate``."""
-    return {"stage": "generate", "type": type_, "message": message}

@@ -10,24 +10,25 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
 from string import ascii_uppercase
 from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
+from nextscale.operators.image.probe import Probe
 from nextscale.operators.vlm.answers import Failure, answer_questions, prepare_models
 from nextscale.operators.vlm.asker import UNREADABLE
 from nextscale.operators.vlm.caption_style import FilledStyle, MissingValueError, Style, fill_styles
 from nextscale.operators.vlm.cleaning import clean_answer, clean_description
 from nextscale.operators.vlm.prompt import columns_of
-from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
-from nextscale.operators.vlm.stored_answers import Answer
+from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.shown import SHORT_SIDE, Shown, show_column, show_file, show_together
+from nextscale.operators.vlm.stored_answers import Answer, Kind
 from nextscale.operators.vlm.text_match import MISMATCH, encode_images, measure_matches
 
 _SCORE = re.compile(r"^(?P<name>[A-Za-z_]\w*) \((?P<worst>\d+) to (?P<best>\d+)\): ", re.MULTILINE)
@@ -52,6 +53,7 @@ class Judge(RequestParameters):
     """
 
     version: ClassVar[int] = 3
+    kind: ClassVar[Kind] = "verdict"
 
     # Where the judge runs: at an OpenAI-compatible endpoint, with `transformers` in the workers, or
     # with `vllm` on the cluster's GPUs.
@@ -148,7 +150,7 @@ class Judge(RequestParameters):
 
         rows: list[dict[str, Any]] = [{} for _ in errors]
         for (row, name), question in questions.items():
-            answer = answers[row, question.key]
+            answer = answers[question.key]
             if isinstance(answer, Answer):
                 try:
                     rows[row] |= self._read(name, answer.text)
@@ -165,7 +167,7 @@ class Judge(RequestParameters):
     def _compare_with_images(
         self,
         rows: Sequence[Mapping[str, Any]],
-        images: Mapping[int, tuple[Pixels, ...]],
+        images: Mapping[int, Sequence[Pixels]],
         errors: list[Failure | None],
     ) -> None:
         """Add an error to ``errors`` for each row with a free text that fits none of its images."""
@@ -295,18 +297,19 @@ class Judge(RequestParameters):
         A row that lacks an image or a value for the prompt gets an entry in ``errors`` instead.
         """
         styles = self._styles
-        image_columns = [_images_of(batch[name]) for name in self.images]
+        image_columns = [_images_of(batch, name) for name in self.images]
         prompt_values = batch.select(list(columns_of(self.prompt))).to_pylist()
 
         questions = {}
         for row in range(len(batch)):
             if errors[row] is not None:
                 continue
-            images_per_column = [image_column[row] for image_column in image_columns]
-            if not all(images_per_column):
+            shown = [image_column[row] for image_column in image_columns]
+            available = [images for images in shown if images is not None]
+            if len(available) < len(shown):
                 errors[row] = _failure("no_image", "the row does not have all images")
                 continue
-            images = tuple(chain.from_iterable(images_per_column))
+            images = show_together(available)
 
             row_values = prompt_values[row] if prompt_values else {}
             prompts = []
@@ -337,7 +340,7 @@ class Judge(RequestParameters):
                 lines.append(line[definition.end() :])  # Drop the prefix "name (1 to 5): ".
         return "\n".join(lines)
 
-    def _question(self, name: str, prompt: FilledStyle, images: tuple[Pixels, ...]) -> Question:
+    def _question(self, name: str, prompt: FilledStyle, images: Sequence[Pixels]) -> Question:
         """Build the request for the rubric column ``name``, adding how the model should answer."""
         # Options are the allowed one-token answers: letters from "A", or digits. Free text and the
         # JSON answer to the whole rubric have none.
@@ -410,21 +413,15 @@ def _json_in(text: str) -> Any:
         raise ValueError(str(error)) from None
 
 
-def _images_of(column: pa.ChunkedArray) -> list[list[Pixels]]:
-    """Return each row's images from a column of decoded images, or of lists of encoded files.
-
-    A row's list is empty if one of its images is missing or damaged.
-    """
-    if not pa.types.is_list(column.type):
-        return [[] if image is None else [image] for image in from_struct(column)]
-
-    rows: list[list[Pixels]] = []
-    for files in column:
-        try:
-            rows.append([decode(file, SHORT_SIDE).rgb for file in files.as_py() or ()])
-        except DecodeError:
-            rows.append([])
-    return rows
+def _images_of(batch: pa.Table, name: str) -> list[Shown | None]:
+    """Show a column of decoded images, or of lists of encoded files. A row without any is None."""
+    if not pa.types.is_list(batch[name].type):
+        return show_column(batch, name)
+    probe = Probe(short_side=SHORT_SIDE)
+    return [
+        show_together([show_file(file, probe, crop="") for file in files]) if files else None
+        for files in batch[name].to_pylist()
+    ]
 
 
 def _failure(type_: str, message: str) -> Failure:

@@ -22,7 +22,7 @@ from nextscale.infra.networks.hub import explain_loading, quiet_transformers
 from nextscale.infra.networks.memory import cache_models, max_batch_rows
 from nextscale.operators.models.transformers_encoder import load_weights
 from nextscale.operators.vlm.request import Question, RequestParameters, shrink
-from nextscale.operators.vlm.stored_answers import Answer
+from nextscale.operators.vlm.stored_answers import Answer, AnswerKey
 
 # An answer is stuck in a loop if it ends with a pattern that occurs at least this often in a row,
 # and that covers at least this many tokens in total.
@@ -186,8 +186,8 @@ def load_model(parameters: RequestParameters, device: str | None = None) -> Loca
 
 
 def answer_all(
-    parameters: RequestParameters, questions: Mapping[str, Question]
-) -> Iterator[tuple[str, Answer]]:
+    parameters: RequestParameters, questions: Mapping[AnswerKey, Question]
+) -> Iterator[tuple[AnswerKey, Answer]]:
     """Run the local model in batches, and yield (key, answer) as soon as each batch is complete."""
     model = load_model(parameters)
     is_on_cpu = model.network.device.type == "cpu"
@@ -195,12 +195,12 @@ def answer_all(
     is_sampled = parameters.temperature > 0 or parameters.extra_body.get("do_sample")
     is_parallel = is_on_cpu and not is_sampled
 
-    def batch_settings(key: str) -> tuple[int, tuple[str, ...]]:
+    def batch_settings(key: AnswerKey) -> tuple[int, tuple[str, ...]]:
         """Return the settings that all questions of one batch must have in common."""
         return questions[key].parameters["max_tokens"], questions[key].choices
 
     @torch.inference_mode()
-    def answer_batch(keys: list[str]) -> list[tuple[str, Answer]]:
+    def answer_batch(keys: list[AnswerKey]) -> list[tuple[AnswerKey, Answer]]:
         started_s = time.monotonic()
         own_model = model.copy_without_weights() if is_parallel else model
         asked = [questions[key] for key in keys]
@@ -214,7 +214,7 @@ def answer_all(
             for key, answer in zip(keys, answers, strict=True)
         ]
 
-    batches: list[list[str]] = []
+    batches: list[list[AnswerKey]] = []
     for (_, choices), group in groupby(sorted(questions, key=batch_settings), key=batch_settings):
         keys = list(group)
         batch_rows = min(parameters.batch_rows, max_batch_rows())

@@ -1,7 +1,6 @@
 """Requests to a vision-language model: their parameters, their body and the key of their answer."""
 
 import base64
-import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -9,7 +8,6 @@ from functools import cached_property
 from itertools import zip_longest
 from typing import Any, ClassVar, Self
 
-import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
@@ -18,6 +16,7 @@ from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, without_revision
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import digest
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.vlm.answer_watch import AnswerWatch
 from nextscale.operators.vlm.caption_checks import check_language
@@ -25,15 +24,12 @@ from nextscale.operators.vlm.caption_style import FilledStyle, Style
 from nextscale.operators.vlm.cleaning import clean_description
 from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.prompt import read_prompt
-from nextscale.operators.vlm.stored_answers import Answer
-
-SHORT_SIDE = 512
-"""Maximum short side of the images in a request, in pixels."""
+from nextscale.operators.vlm.shown import SHORT_SIDE, hash_pixels, views_of
+from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, Kind
 
 JPEG_QUALITY = 90
 # `extra_body` must not override these request fields.
 _RESERVED_FIELDS = {"model", "messages", "max_tokens", "max_new_tokens", "stream", "top_logprobs"}
-_IMAGE_FORMAT = f"jpeg q{JPEG_QUALITY}, short side <= {SHORT_SIDE}"
 
 SPEED_SETTINGS = frozenset(
     "tensor_parallel_size pipeline_parallel_size data_parallel_size gpu_memory_utilization "
@@ -54,6 +50,7 @@ class RequestParameters(Endpoint):
     not_in_output: ClassVar[tuple[str, ...]] = (
         *Endpoint.not_in_output,
         "ask",
+        "answers_as",
         "device",
         "batch_rows",
         "max_unusable",
@@ -61,9 +58,13 @@ class RequestParameters(Endpoint):
         "engines",
         "accelerator_type",
     )
+    kind: ClassVar[Kind] = "text"
+
     engine: str = "openai"  # How the model is run. Each operator defines its own choices.
     # Name of the model on the server, or its hub id or folder for the engine `transformers`.
     model: PathOrName = ""
+    # The name in the server's responses, if it is the same model under an unrelated name.
+    answers_as: str | None = None
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
     # need the file. Variables such as {caption} and {metadata.title} insert a sample's values.
     prompt: PathOrName = "describe.txt"
@@ -161,6 +162,10 @@ class RequestParameters(Endpoint):
             if self.asks_model and not getattr(self, name):
                 raise ConfigError(f"`{name}` is empty, but engine {self.engine} needs it")
 
+    def model_of(self, answered_by: str | None) -> str:
+        """Return the model to record for an answer: the one that its server names, or `model`."""
+        return answered_by or as_written(self.model)
+
     @property
     def asks_model(self) -> bool:
         """Whether the engine uses a model, whose answers are then stored in the workspace."""
@@ -246,14 +251,14 @@ class RequestParameters(Endpoint):
         return json.dumps(settings, sort_keys=True)
 
     def question(
-        self, style: Style, text: str, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
+        self, style: Style, text: str, images: Sequence[Pixels], labels: tuple[str, ...] = ()
     ) -> "Question":
         """Build a request with this operator's model and sampling settings.
 
         Args:
             style: The caption style, which sets the maximum length of the answer.
             text: The prompt, already filled with the sample's values.
-            images: The images to show, each uint8 [h, w, 3].
+            images: The images to show, each uint8 [h, w, 3]. `Shown` decodes them when needed.
             labels: A text to put before each image, such as "First frame:".
         """
         parameters: dict[str, Any] = {
@@ -264,10 +269,10 @@ class RequestParameters(Endpoint):
         if self.seed is not None:
             parameters["seed"] = self.seed
         parameters |= {**self._request_settings, **self.extra_body}
-        return Question(text, images, parameters, labels, self._engine_settings)
+        return Question(text, images, parameters, labels, self._engine_settings, self.kind)
 
     def request_text(
-        self, filled: FilledStyle, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
+        self, filled: FilledStyle, images: Sequence[Pixels], labels: tuple[str, ...] = ()
     ) -> "Question":
         """Build a request for a text about images, whose answer gets the checks of a caption."""
 
@@ -282,7 +287,8 @@ class RequestParameters(Endpoint):
 
     def prompt_hash(self, style: Style) -> str:
         """Return a hash of a style's unfilled prompt and the model settings, for provenance."""
-        return self.question(style, style.prompt, images=()).key
+        [hash_] = self.question(style, style.prompt, images=()).pixel_keys([style.max_tokens])
+        return hash_
 
     @property
     def _engine_settings(self) -> tuple[str, ...]:
@@ -304,12 +310,13 @@ class Question:
     """One request to a vision-language model: a prompt, and images as uint8 [h, w, 3]."""
 
     text: str
-    images: tuple[Pixels, ...]
+    images: Sequence[Pixels]  # If this is a `Shown`, the answer is found without decoding them.
     # The other fields of the request: model, max_tokens, temperature and seed.
     parameters: Mapping[str, Any]
     labels: tuple[str, ...] = ()  # A text to put before each image. Default: none.
     # Settings that change the answers but are not in the request. Default: none.
     engine_settings: tuple[str, ...] = ()
+    kind: Kind = "text"
     # The allowed answers of a multiple-choice question, one character each. If there are any, the
     # answer's text is a JSON list with the token probabilities at its first positions.
     choices: tuple[str, ...] = ()
@@ -322,40 +329,38 @@ class Question:
         return int(self.parameters["max_tokens"])
 
     @cached_property
-    def key(self) -> str:
-        """The hash under which the answer is stored."""
-        return self._compute_key(self.max_tokens)
+    def key(self) -> AnswerKey:
+        """What the answer is stored under. It depends neither on pixels nor on the wire format."""
+        views = views_of(self.images)
+        settings = {name: value for name, value in self.parameters.items() if name != "max_tokens"}
+        question = [views, self.labels, self.text, settings, self.engine_settings, self.choices]
+        return AnswerKey(
+            kind=self.kind,
+            subject=digest(*(f"{view.content_hash} {view.time_s}" for view in views)),
+            question=digest(canonical(question)),
+            max_tokens=self.max_tokens,
+            content_hashes=tuple(dict.fromkeys(view.content_hash for view in views)),
+        )
 
-    def find_answer(self, stored: Mapping[str, Answer]) -> Answer | None:
-        """Return the answer among a sample's stored answers, which are given by their keys.
+    def pixel_keys(self, token_limits: Sequence[int]) -> list[str]:
+        """Return the keys of format 7 for each of some limits. Raises DecodeError.
 
-        An answer that has ended by itself is also valid for another limit of tokens that it meets.
+        They cover the decoded pixels, so an upgrade cannot convert them. This repeats how requests
+        were built then, and must not follow later changes of the requests.
         """
-        if self.key in stored:
-            return stored[self.key]
-        for key, answer in stored.items():
-            is_complete = answer.max_tokens is not None and answer.ends_within(self.max_tokens)
-            if is_complete and key == self._compute_key(answer.max_tokens):
-                return answer
-        return None
-
-    def _compute_key(self, max_tokens: int | None) -> str:
-        body = json.dumps(self._body(urls=()) | {"max_tokens": max_tokens}, sort_keys=True)
-        return digest(body, _IMAGE_FORMAT, *self._image_hashes, *self.engine_settings)
-
-    @cached_property
-    def _image_hashes(self) -> list[str]:
-        """A hash of each image. Raw pixels are hashed, so that a lookup needs no encoding."""
-        hashes = []
-        for image in self.images:
-            hasher = hashlib.blake2b(f"{image.shape}:".encode(), digest_size=16)
-            hasher.update(np.ascontiguousarray(image).data)
-            hashes.append(hasher.hexdigest())
-        return hashes
+        content = [{"type": "text", "text": text} for text in (*self.labels, self.text)]
+        body = {"messages": [{"role": "user", "content": content}], **self.parameters}
+        bodies = (
+            json.dumps(body | {"max_tokens": limit}, sort_keys=True) for limit in token_limits
+        )
+        images = ["jpeg q90, short side <= 512", *map(hash_pixels, self.images)]
+        return [digest(serialized, *images, *self.engine_settings) for serialized in bodies]
 
     def body(self) -> dict[str, Any]:
         """Return the request body, with the images as JPEGs of at most `SHORT_SIDE` pixels."""
-        return self._body([_data_url(image) for image in self.images])
+        urls = map(_data_url, self.images)
+        images = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
+        return {"messages": self.messages(images), **self.parameters}
 
     def messages(self, images: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return a chat with one user message: each image after its label, and then the prompt.
@@ -370,11 +375,6 @@ class Question:
                 content.append(image)
         content.append({"type": "text", "text": self.text})
         return [{"role": "user", "content": content}]
-
-    def _body(self, urls: Sequence[str]) -> dict[str, Any]:
-        """Return the body of a chat completion request that shows the images at ``urls``."""
-        images = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
-        return {"messages": self.messages(images), **self.parameters}
 
 
 def shrink(image: Pixels) -> Pixels:

@@ -1,47 +1,45 @@
-"""Answers of vision-language models, stored in the workspace so that no node asks again.
+"""The answers of models that a workspace has paid for, so that no question is answered twice.
 
-    responses/<table>/<part>/…parquet    sample_id, key of the question, text, tokens, …
-
-Workers save new answers every few seconds. A part's files are merged when the part is complete.
-The answers for which `nextscale estimate` has paid are in ``responses/<table>/estimate``.
-
-A sample can move to another part when its source changes. Answers are therefore also looked up in
-the parts that samples have moved from (see `infra.tables.moves`).
+An answer is found by the content of its media, the part of them that was shown, the question and
+the model (see `AnswerKey`). Datasets, tables and the names of samples play no part. The store
+itself is `infra.tables.answer_store`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from functools import cached_property
+from typing import Any, Literal, NamedTuple
 
-import pyarrow as pa
-import pyarrow.compute as pc
-
-from nextscale.infra.schema import digest, make_schema
-from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_files import PIXEL_KEYS, Indexed
+from nextscale.infra.tables.answer_store import AnswerStore, Row
 
-ANSWERS = "responses"
-"""The folder of all answers in a workspace."""
-ESTIMATE = "estimate"
-_ERROR = "failed request: "
+SAVE_S = 1.0  # A killed run loses the answers of this many seconds.
+_ERROR = "failed: "
 
-STORED = make_schema(
-    ("id", pa.string()),  # The format is "<sample_id>/<key>".
-    ("sample_id", pa.string()),
-    ("key", pa.string()),
-    ("text", pa.string()),
-    ("num_tokens", pa.int32()),
-    ("finish_reason", pa.string()),
-    ("num_prompt_tokens", pa.int32()),
-    ("latency_s", pa.float64()),
-    ("max_tokens", pa.int32()),
-)
+Kind = Literal["text", "verdict", "image"]
+
+
+class AnswerKey(NamedTuple):
+    """What a stored answer is found by. A change to how it is computed needs an upgrade."""
+
+    kind: Kind
+    subject: str  # A hash of the media, which all questions about them share.
+    question: str  # A hash of everything that decides the answer, apart from `max_tokens`.
+    max_tokens: int | None = None
+    content_hashes: tuple[str, ...] = ()  # The files, by which a takedown finds the answer.
+
+    def __str__(self) -> str:
+        return f"{self.question}-{self.max_tokens}"
 
 
 @dataclass(frozen=True)
 class Answer:
-    """An answer of a vision-language model. Fields that the engine did not report are None."""
+    """An answer of a model. Fields that the engine did not report are None."""
 
     text: str
     num_tokens: int | None  # Number of tokens in the answer.
@@ -50,140 +48,137 @@ class Answer:
     # Seconds from the request to the complete answer, without failed attempts.
     latency_s: float | None = field(default=None, compare=False)
     max_tokens: int | None = field(default=None, compare=False)  # The limit of the request.
+    model: str | None = None  # The model that has answered, as its server names it.
+    # The location of a generated image, with the fields of `answer_files.GENERATED_IMAGE`.
+    image: Mapping[str, Any] | None = None
 
     @classmethod
-    def from_error(cls, type_: str, message: str) -> "Answer":
-        """Return the error of a request in the form in which answers are passed on."""
-        return cls(message, num_tokens=None, finish_reason=f"{_ERROR}{type_}")
+    def from_error(cls, type_: str, message: str, stage: str = "caption") -> "Answer":
+        """Return the error of a question in the form in which answers are passed on."""
+        return cls(message, num_tokens=None, finish_reason=f"{_ERROR}{stage} {type_}")
+
+    @classmethod
+    def from_row(cls, row: Row) -> "Answer":
+        """Return the answer in a row that may have further columns."""
+        return cls(**{name: row[name] for name in ANSWER_FIELDS})
 
     @property
-    def error_type(self) -> str | None:
-        """The type of the error if this is a result of `from_error`, and otherwise None."""
-        is_error = self.finish_reason is not None and self.finish_reason.startswith(_ERROR)
-        return str(self.finish_reason).removeprefix(_ERROR) if is_error else None
-
-    def ends_within(self, max_tokens: int) -> bool:
-        """Return whether the answer has ended by itself, so that this limit would not change it."""
-        length = self.num_tokens or self.max_tokens
-        return self.finish_reason == "stop" and length is not None and length <= max_tokens
-
-
-@dataclass(frozen=True)
-class StoredAnswers:
-    """A persistent cache of model answers for the samples in one part of a table."""
-
-    storage: Storage
-    folder: str
-    # Read-only folders with more answers: from estimates, and from parts that samples have left.
-    other_folders: tuple[str, ...] = ()
-    # A folder with results that only count for the current run, such as failed requests.
-    provisional_folder: str | None = None
-
-    @cached_property
-    def _known(self) -> list[pa.Table]:
-        """All answers in the folders, read on first use. `add` appends new ones to this list."""
-        tables = []
-        for folder in filter(None, (self.folder, *self.other_folders, self.provisional_folder)):
-            _, rows = StoredAnswers(self.storage, folder).read()
-            tables.append(rows)
-        return tables
-
-    def find(self, sample_ids: Iterable[str]) -> dict[str, dict[str, Answer]]:
-        """Return the stored answers about these samples, by sample id and then by question key."""
-        answers: dict[str, dict[str, Answer]] = {}
-        value_set = pa.array(sorted(set(sample_ids)), pa.string())
-        for rows in self._known:
-            is_wanted = pc.is_in(rows["sample_id"], value_set)
-            for row in rows.filter(is_wanted).drop_columns("id").to_pylist():
-                of_sample = answers.setdefault(row.pop("sample_id"), {})
-                key = row.pop("key")
-                of_sample.setdefault(key, Answer(**row))
-        return answers
-
-    def add(self, answers: Mapping[tuple[str, str], Answer]) -> str | None:
-        """Write answers, keyed by (sample id, question key), to a new file, and return its path."""
-        if not answers:
+    def error(self) -> dict[str, str] | None:
+        """The row error if this is a result of `from_error`, and otherwise None."""
+        if self.finish_reason is None or not self.finish_reason.startswith(_ERROR):
             return None
-
-        table = to_table(answers)
-        path = f"{self.folder}/new-{_hash_ids(table)}.parquet"
-        self.storage.write_part(path, table, STORED, "id")
-
-        if "_known" in vars(self):  # Only update the cached property if it is already loaded.
-            self._known.append(table)
-        return path
-
-    def remove(self, ids: pa.ChunkedArray) -> None:
-        """Delete the answers with these values of ``id`` from the folder."""
-        names, _ = self.read()
-        for path in (f"{self.folder}/{name}" for name in names):
-            rows = self._read_file(path)
-            kept = rows.filter(pc.invert(pc.is_in(rows["id"], ids.combine_chunks())))
-            if len(kept) < len(rows):
-                self.storage.write_part(path, kept, STORED, "id")
-
-    def read(self) -> tuple[list[str], pa.Table]:
-        """Return the names of the folder's answer files, and all their rows as one table."""
-        while True:
-            # A part that was divided into slices has a subfolder for each.
-            files = self.storage.find(self.folder)
-            paths = [path for path, _, _ in files if path.endswith(PARQUET_SUFFIXES)]
-            names = [path.removeprefix(f"{self.folder}/") for path in paths]
-            try:
-                tables = [self._read_file(path) for path in paths]
-            except FileNotFoundError:  # Another process has merged the files, so list them again.
-                continue
-            return names, pa.concat_tables([STORED.empty_table(), *tables])
-
-    def _read_file(self, path: str) -> pa.Table:
-        """Read a file of answers. Columns that an earlier version did not write become null."""
-        tables = [STORED.empty_table(), self.storage.read_table(path)]
-        return pa.concat_tables(tables, promote_options="default").select(STORED.names)
+        stage, _, type_ = self.finish_reason.removeprefix(_ERROR).partition(" ")
+        return {"stage": stage, "type": type_, "message": self.text}
 
 
-def to_table(answers: Mapping[tuple[str, str], Answer]) -> pa.Table:
-    """Convert answers, keyed by (sample id, question key), to rows of `STORED`."""
-    rows = [
-        {"id": f"{sample_id}/{key}", "sample_id": sample_id, "key": key, **vars(answer)}
-        for (sample_id, key), answer in answers.items()
-    ]
-    return pa.Table.from_pylist(rows, STORED)
+ANSWER_FIELDS = tuple(answer_field.name for answer_field in fields(Answer))
 
 
-def _hash_ids(answers: pa.Table) -> str:
-    """Return a hash of the answers' ids that does not depend on their order, to name a file."""
-    return digest(*sorted(answers["id"].to_pylist()))
-
-
-def copy_answers(source: Storage, target: Storage, *, only_estimates: bool = False) -> int:
-    """Copy stored answers between workspaces, so that a cost estimate's answers are paid only once.
+class StoredAnswers:
+    """Finds and adds the answers of a workspace. It is thread-safe.
 
     Args:
-        source: The workspace to read.
-        target: The workspace to write. The files go to each table's ``estimate`` folder.
-        only_estimates: Whether to copy only the files in the source's ``estimate`` folders.
-
-    Returns:
-        The number of copied files.
+        storage: The workspace.
+        table: The table that pays for the new answers, or "" if they are for none.
     """
-    num_copied = 0
-    for path, _, _ in source.find(ANSWERS):
-        # A path is responses/<table's folders>/<part or "estimate">/<file>.
-        _, *folders, part, file = path.split("/")
-        if part == ESTIMATE or not only_estimates:
-            # Score tables are named scores/<source>/<group>, and other tables <kind>/<name>.
-            table_name_depth = 3 if folders[0] == "scores" else 2
-            target_path = "/".join([ANSWERS, *folders[:table_name_depth], ESTIMATE, file])
-            target.write(target_path, source.read(path))
-            num_copied += 1
-    return num_copied
+
+    def __init__(self, storage: Storage, table: str = "") -> None:
+        self.store = AnswerStore(storage)
+        self._table = table
+        self._unsaved: list[Row] = []
+        self._saving = threading.Lock()
+        self._saved_s = time.monotonic()
+
+    @cached_property
+    def former_token_limits(self) -> list[int] | None:
+        """The `max_tokens` of the answers from format 7, or None if there are none."""
+        try:
+            limits: list[int] = self.store.storage.read_json(PIXEL_KEYS)
+        except FileNotFoundError:
+            return None
+        return limits
+
+    def find_rows(self, indexed: Indexed, values: Collection[str]) -> list[Row]:
+        """Return all rows with these subjects or sample ids, including the discarded ones."""
+        wanted = set(values)
+        # A row stays among the unsaved ones until the store has it, so these must be read first.
+        unsaved = [row for row in self._unsaved.copy() if row[indexed] in wanted]
+        return unsaved + self.store.find(indexed, wanted)
+
+    def find_history(self, keys: Collection[AnswerKey]) -> dict[AnswerKey, list[Row]]:
+        """Return for each key all rows with its question, whatever their limit of tokens."""
+        by_question = defaultdict(list)
+        for row in self.find_rows("subject", [key.subject for key in keys]):
+            by_question[row["question"]].append(row)
+        return {key: by_question[key.question] for key in keys}
+
+    def find(self, keys: Collection[AnswerKey]) -> dict[AnswerKey, Answer]:
+        """Return the answers that exist for some keys."""
+        return select_answers(self.find_history(keys))
+
+    def add(self, key: AnswerKey, answer: Answer, sample_id: str | None) -> Row:
+        """Remember an answer until the next `save`, and return its row. This never waits."""
+        origin = {"sample_id": sample_id, "table": self._table, "unix_s": time.time()}
+        row = vars(answer) | key._asdict() | origin | {"is_discarded": False}
+        self._unsaved.append(row)
+        return row
+
+    def discard(self, keys: Collection[AnswerKey]) -> None:
+        """Cancel the answers for some keys, so that their questions are asked again."""
+        for key, rows in self.find_history(keys).items():
+            self._unsaved += [row | {"is_discarded": True} for row in _valid_rows(key, rows)]
+        self.save()
+
+    def save(self) -> None:
+        """Write the new answers to the workspace."""
+        with self._saving:
+            self._saved_s = time.monotonic()
+            rows = self._unsaved.copy()
+            if rows:
+                self.store.add(rows)
+                del self._unsaved[: len(rows)]
+        self.store.merge_own_files()
+
+    def save_if_due(self) -> None:
+        """Write the new answers if this has not happened for `SAVE_S`."""
+        if time.monotonic() - self._saved_s >= SAVE_S:
+            self.save()
 
 
-_current: list[StoredAnswers] = []
+def select_answers(histories: Mapping[AnswerKey, list[Row]]) -> dict[AnswerKey, Answer]:
+    """Return the oldest valid answer for each key that has one, given `find_history`."""
+    answers = {}
+    for key, rows in histories.items():
+        valid = _valid_rows(key, rows)
+        if valid:
+            answers[key] = Answer.from_row(min(valid, key=lambda row: row["unix_s"]))
+    return answers
+
+
+def without_discarded(rows: Iterable[Row]) -> list[Row]:
+    """Return the rows that are neither discarded nor discard another row."""
+    rows = list(rows)
+    discarded = {(row["question"], row["unix_s"]) for row in rows if row["is_discarded"]}
+    return [row for row in rows if (row["question"], row["unix_s"]) not in discarded]
+
+
+def _valid_rows(key: AnswerKey, rows: Iterable[Row]) -> list[Row]:
+    """Return the rows of a question that its limit of tokens would not have changed."""
+
+    def is_valid(row: Row) -> bool:
+        if row["max_tokens"] == key.max_tokens:
+            return True
+        length = row["num_tokens"] or row["max_tokens"]
+        return bool(row["finish_reason"] == "stop" and length <= key.max_tokens)
+
+    return list(filter(is_valid, without_discarded(rows)))
+
+
+_current: list[StoredAnswers | None] = []
 
 
 @contextmanager
-def use_answers(answers: StoredAnswers) -> Iterator[None]:
+def use_answers(answers: StoredAnswers | None) -> Iterator[None]:
     """Let operators inside the ``with`` block look up and store model answers in ``answers``."""
     _current.append(answers)
     try:
@@ -193,37 +188,5 @@ def use_answers(answers: StoredAnswers) -> Iterator[None]:
 
 
 def current_answers() -> StoredAnswers | None:
-    """Return the answer cache of the innermost `use_answers` block, or None outside of one."""
+    """Return the answers of the innermost `use_answers` block, or None outside of one."""
     return _current[-1] if _current else None
-
-
-def merge_answers(
-    answers: StoredAnswers, others: Iterable[StoredAnswers], sample_ids: pa.ChunkedArray
-) -> None:
-    """Merge the answer files of one table partition into one. The first duplicate is kept.
-
-    Args:
-        answers: The part's answers.
-        others: The answers of other parts, from which samples may have moved to this one.
-        sample_ids: The samples whose answers are copied from ``others``.
-    """
-    old_files, part_rows = answers.read()
-    copied = []
-    for other in others:
-        _, other_rows = other.read()
-        copied.append(other_rows.filter(pc.is_in(other_rows["sample_id"], sample_ids)))
-    is_merged = len(old_files) < 2 and not any(len(table) for table in copied)
-    if is_merged:
-        return
-
-    rows = pa.concat_tables([part_rows, *copied])
-    rows = rows.append_column("row", pa.array(range(len(rows))))
-    first_rows = rows.group_by("id").aggregate([("row", "min")])["row_min"]
-    rows = rows.take(first_rows).drop_columns("row")
-
-    # Later answers go to "new-…" files. "all-…" is read before them, so older answers win.
-    merged_file = f"all-{_hash_ids(rows)}.parquet"
-    answers.storage.write_part(f"{answers.folder}/{merged_file}", rows, STORED, "id")
-    for name in old_files:
-        if name != merged_file:
-            answers.storage.remove(f"{answers.folder}/{name}")

@@ -10,9 +10,9 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import DecodeError, Pixels, decode
-from nextscale.infra.recipe_paths import PathOrName, as_written
-from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, column, make_schema
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.recipe_paths import PathOrName
+from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, SHOWN_PART, column, make_schema
 from nextscale.operators.columns import KeptFrame, append_rows, kept_frames
 from nextscale.operators.vlm.answers import (
     Failure,
@@ -30,7 +30,8 @@ from nextscale.operators.vlm.caption_style import (
     fill_styles,
 )
 from nextscale.operators.vlm.prompt import columns_of, read_prompt
-from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
+from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.shown import Shown, show_frame, show_together
 from nextscale.operators.vlm.text_match import (
     MISMATCH,
     encode_prepared,
@@ -192,7 +193,7 @@ class Transitions(RequestParameters):
         drafts: list[_Draft | Failure | None] = list(errors)
         for row, plan in plans.items():
             texts = [
-                to_variant(filled, answers[row, question.key], self.language)
+                to_variant(filled, answers[question.key], self.language)
                 for filled, question in plan.requests
             ]
             comparisons = self._prepare_comparisons(plan, texts)
@@ -279,7 +280,7 @@ class Transitions(RequestParameters):
     def _plan(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, _Plan]:
         """Decide which texts each clip gets, and return the plans by row index.
 
-        A clip with a missing value or a damaged frame gets an entry in ``errors`` instead.
+        A clip with a missing value gets an entry in ``errors`` instead.
         """
         plans: dict[int, _Plan] = {}
         rows = batch.select(list(self._value_columns)).to_pylist()
@@ -298,38 +299,38 @@ class Transitions(RequestParameters):
             asks_for_transitions = bool(frames and len(frames) > 1 and self.between_frames)
             try:
                 if frames and (asks_for_caption or asks_for_transitions):
-                    images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
+                    images = _show_frames(batch, row, frames)
                     if asks_for_caption:
                         plan.caption = self._request_caption(values, images)
                     if asks_for_transitions:
                         start_s = _clip_start_s(batch, row)
                         labels = [_labels(*pair, start_s) for pair in pairwise(frames)]
                         plan.transitions = self._request_transitions(values, images, labels)
-            except (DecodeError, MissingValueError) as error:
+            except MissingValueError as error:
                 errors[row] = failure(error.type, str(error))
             else:
                 plans[row] = plan
         return plans
 
-    def _request_caption(self, values: Mapping[str, Any], images: Sequence[Pixels]) -> _Request:
+    def _request_caption(self, values: Mapping[str, Any], images: Sequence[Shown]) -> _Request:
         """Return the request for a clip's caption. Raises MissingValueError."""
         [filled] = fill_styles((self.caption_style,), values, self.max_value_characters)
         if self.caption_frames == 1:
             # This frame is the least likely to show only an empty background.
-            shown = [max(images, key=lambda rgb: float(rgb.std()))]
+            shown = _show_highest_contrast(show_together(images))
         else:
             positions = np.linspace(0, len(images) - 1, min(len(images), self.caption_frames))
-            shown = [images[round(position)] for position in positions]
-        return _Request(filled, self.request_text(filled, tuple(shown)))
+            shown = show_together([images[round(position)] for position in positions])
+        return _Request(filled, self.request_text(filled, shown))
 
     def _request_transitions(
-        self, values: Mapping[str, Any], images: Sequence[Pixels], labels: Sequence[tuple[str, str]]
+        self, values: Mapping[str, Any], images: Sequence[Shown], labels: Sequence[tuple[str, str]]
     ) -> list[_Request]:
         """Return a request for each pair of frames with its labels. Raises MissingValueError."""
         [filled] = fill_styles((self.style,), values, self.max_value_characters)
         requests = []
         for pair, pair_labels in zip(pairwise(images), labels, strict=True):
-            question = self.request_text(filled, pair, pair_labels)
+            question = self.request_text(filled, show_together(pair), pair_labels)
             if question.min_match is not None:
                 question = replace(question, min_match=question.min_match / 2)
             requests.append(_Request(filled, question))
@@ -346,18 +347,18 @@ class Transitions(RequestParameters):
         }
 
         if transitions:
-            return summary | self._source(self.style)
+            return summary | self._source(self.style, transitions[0]["model"])
         if caption is None:
             return summary
         if caption["style"] == GIVEN:
             return summary | {"style": GIVEN, "engine": caption.get("engine", GIVEN)}
-        return summary | self._source(self.caption_style)
+        return summary | self._source(self.caption_style, caption["model"])
 
-    def _source(self, style: Style) -> dict[str, str]:
+    def _source(self, style: Style, answered_by: str | None) -> dict[str, str]:
         """Return the columns that record which engine, model and prompt produced a text."""
         return {
             "engine": self.engine,
-            "model": as_written(self.model),
+            "model": self.model_of(answered_by),
             "prompt_hash": self.prompt_hash(style),
         }
 
@@ -365,6 +366,23 @@ class Transitions(RequestParameters):
 def _list_questions(plans: Mapping[int, _Plan]) -> list[tuple[int, Question]]:
     """Return (row index, question) for each text that the model has to write."""
     return [(row, request.question) for row, plan in plans.items() for request in plan.requests]
+
+
+def _show_frames(batch: pa.Table, row: int, frames: Sequence[KeptFrame]) -> list[Shown]:
+    """Show each kept frame of a clip. Only recipes know the hash of its video."""
+    if SHOWN_PART not in batch.column_names:
+        return [show_frame(frame, None, "") for frame in frames]
+    video_hash = batch["content_hash"][row].as_py()
+    part = batch[SHOWN_PART][row].as_py()
+    return [show_frame(frame, video_hash, part) for frame in frames]
+
+
+def _show_highest_contrast(frames: Shown) -> Shown:
+    """Show only the frame with the most contrast. Its key does not depend on which one that is."""
+    views = (
+        view._replace(part=f"{view.part} if it has the most contrast") for view in frames.views
+    )
+    return Shown(views, lambda: [max(frames, key=lambda rgb: float(rgb.std()))])
 
 
 def _total_costs(generated: Sequence[Text]) -> dict[str, float]:

@@ -23,7 +23,8 @@ from nextscale.operators.vlm.endpoint import (
     is_loopback,
     is_transient,
 )
-from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
+from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.operators.vlm.stored_answers import Answer
 
 T = TypeVar("T")
@@ -57,14 +58,15 @@ def try_servers(operator: RequestParameters, *, has_answered: bool = False) -> N
             a question with and without its images, instead of paying for other images.
 
     Raises:
-        ConfigError: A request fails, the model reasons until `max_tokens`, or its answers do not
-            depend on the images.
+        ConfigError: A request fails, another model answers, the model reasons until `max_tokens`,
+            or its answers do not depend on the images.
     """
     for url in operator.addresses:
         # At a higher temperature, a model without the images would also vary its answers.
         at_url = replace(operator, base_url=url, temperature=0.0)
         questions = at_url.example_questions(draw_image(0))
         answers = [_ask(at_url, question) for question in questions]
+        _require_model(at_url, answers[0].model)
 
         [other, *_] = at_url.example_questions(draw_image(1))
         if has_answered:
@@ -176,6 +178,25 @@ def _ask(operator: RequestParameters, question: Question) -> Answer:
             f"reasoning, and gives no answer: {NO_REASONING}, or {other_fix}"
         )
     return answer
+
+
+def _require_model(operator: RequestParameters, answered_by: str | None) -> None:
+    """Raise ConfigError if a server ignores `model`, so that its answers would get a wrong name."""
+    model = as_written(operator.model)
+    if not answered_by or answered_by == operator.answers_as or _are_related(model, answered_by):
+        return
+    listed = list_models(operator)
+    if not isinstance(listed, list) or model not in listed:  # A gateway lists its aliases.
+        raise ConfigError(
+            f"the server {operator.addresses[0]} answers as `{answered_by}`, but `model` is "
+            f"`{model}`: correct `model` or `base_url`. If both are the same model, add "
+            f"`answers_as: {answered_by}`, which keeps the stored answers"
+        )
+
+
+def _are_related(model: str, answered_by: str) -> bool:
+    """Return whether a server has only added to a model's name, such as a folder or a date."""
+    return model.rstrip("/").rpartition("/")[2].casefold() in answered_by.casefold()
 
 
 def _require_sight(operator: RequestParameters) -> None:

@@ -10,12 +10,12 @@ from functools import partial
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.operators.image.frame_scores import FrameScores
 from nextscale.operators.operator import Operator, prepare_operators
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.request import RequestParameters
-from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.operators.vlm.trial import reach_servers, try_servers
 from nextscale.operators.vlm.vllm_server import check_vllm
 from nextscale.pipelines.engine.asking import require_engines
@@ -40,7 +40,7 @@ def check_endpoints(storage: Storage, outdated: Sequence[Comparison]) -> None:
                 if isinstance(operator, GenerateImages):
                     operator.try_servers()
                 else:
-                    try_servers(operator, has_answered=bool(storage.names(f"{ANSWERS}/{table}")))
+                    try_servers(operator, has_answered=bool(storage.names(ANSWERS)))
 
 
 def check_cluster(outdated: Sequence[Comparison]) -> None:

@@ -1,8 +1,10 @@
-"""Ask for confirmation before recomputing results that cost GPU time, money or many downloads.
+"""Ask for confirmation before a run recomputes results that cost GPU time or many downloads.
 
-The reason may be a changed recipe, or an upgrade that has changed an operator.
+The reason may be a changed recipe, or an upgrade that has changed an operator. The answers of
+models are counted later, just before each phase (see `replaced_results`).
 """
 
+import logging
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -10,22 +12,24 @@ from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, describe, run_of, runs_of
-from nextscale.operators.vlm.endpoint import Endpoint
+from nextscale.operators.operator import asks_model
+from nextscale.operators.vlm.prompt import PROMPTS, read_prompt
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison
 
+logger = logging.getLogger(__name__)
+
 # Work up to these limits is recomputed without asking.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
-_ONLY_FOR_CHECKS = ("caption_encoder", "min_match", "language", "min_characters", "max_characters")
 # New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
-    """Raise ConfirmationError if the run would repeat many requests or much GPU time.
+    """Raise ConfirmationError if the run would repeat many downloads or much GPU time.
 
     Args:
         storage: The workspace, which records what earlier runs have cost.
@@ -37,6 +41,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
     invalidated |= {comparison.table.table for comparison in outdated if _has_new_keys(comparison)}
 
     gpu_s = 0.0
+    num_answers = 0
     repeated_work: list[str] = []
     for comparison in outdated:
         table = comparison.table
@@ -48,15 +53,16 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
         if record is None or not isinstance(table, PhaseSpec):
             continue
         if comparison.has_new_parameters or has_new_inputs:
-            repeated_work += _describe_repeated_requests(
-                storage, table, record, has_new_inputs=has_new_inputs
-            )
-            # The cost is estimated from all earlier runs with the stored table's settings.
-            runs = (run for _, run in runs_of(storage, table.table))
-            gpu_s += sum(run.get("gpu_s", 0) for run in runs if run["row_spec"] == record.row_spec)
+            gpu_s += count_gpu_s(storage, record)
+            if record.num_rows > MAX_REQUESTS and _downloads_again(storage, table, record):
+                repeated_work.append(f"the downloads of {record.num_rows:,} samples")
+            if any(map(asks_model, table.operators)):
+                num_answers += record.num_rows
 
     if gpu_s > MAX_GPU_S:
         repeated_work.append(f"up to {clock(gpu_s)} hours of GPU time")
+    if repeated_work and num_answers:  # A confirmation also covers the later questions.
+        repeated_work.append(f"perhaps the answers of a model for up to {num_answers:,} samples")
     if repeated_work:
         raise ConfirmationError(
             f"the parameters or operators of {', '.join(changed)} have changed, so the run would "
@@ -72,43 +78,66 @@ def _has_new_keys(comparison: Comparison) -> bool:
     return stored != comparison.table.metadata.get("key_column", stored)
 
 
-def _describe_repeated_requests(
-    storage: Storage, phase: PhaseSpec, record: TableRecord, *, has_new_inputs: bool
-) -> Iterator[str]:
-    """Describe the downloads and model requests that recomputing a table would repeat.
+def _downloads_again(storage: Storage, phase: PhaseSpec, record: TableRecord) -> bool:
+    """Return whether both a phase and its stored table download images."""
+    has_downloads = any(isinstance(operator, DownloadImages) for operator in phase.operators)
+    return has_downloads and DownloadImages.__name__ in _load_operators(storage, record)
 
-    Nothing is yielded if the stored table ``record`` has at most `MAX_REQUESTS` rows.
-    """
-    run = run_of(storage, record)
-    if run is None or record.num_rows <= MAX_REQUESTS:
-        return
 
-    old_configs = {operator["class"]: operator for operator in run["config"]["operators"]}
-    for operator in phase.operators:
-        old_config = old_configs.get(type(operator).__name__)
-        # Nothing is repeated if the operator is new, or did not call a model before.
-        if old_config is None or old_config.get("engine") in ("given", "none"):
+def count_gpu_s(storage: Storage, record: TableRecord) -> float:
+    """Return the GPU seconds of all runs with a table's settings, unless they went into answers."""
+    runs = [run for _, run in runs_of(storage, record.table) if run["row_spec"] == record.row_spec]
+    operators = runs[0]["config"].get("operators", ()) if runs else ()
+    if any(operator.get("engine") in ("vllm", "transformers") for operator in operators):
+        return 0.0
+    return sum(run.get("gpu_s", 0.0) for run in runs)
+
+
+def log_upgrades(storage: Storage, outdated: Sequence[Comparison]) -> None:
+    """Log a line for each table that is only outdated because nextscale has changed."""
+    for comparison in outdated:
+        table = comparison.table
+        if isinstance(table, PhaseSpec):
+            reason = describe_upgrade(storage, table, comparison.record)
+            if reason:
+                logger.info(f"  {table.table:<28} is computed again, because {reason}")
+
+
+def describe_upgrade(storage: Storage, phase: PhaseSpec, record: TableRecord | None) -> str:
+    """Return how nextscale has changed a phase since its table was stored, or "" if it has not."""
+    if record is None or record.row_spec == phase.row_spec:
+        return ""
+    earlier_operators = _load_operators(storage, record)
+    for operator in describe({"operators": phase.operators, **phase.spec})["operators"]:
+        name = operator["class"]
+        earlier = earlier_operators.get(name)
+        is_custom = ":" in name
+        if earlier is None or is_custom:
             continue
-        if isinstance(operator, DownloadImages):
-            yield f"the downloads of {record.num_rows:,} samples"
-        # If neither the inputs nor this operator have changed, its stored answers are reused.
-        elif isinstance(operator, Endpoint) and (
-            has_new_inputs or _changes_questions(old_config, describe(operator))
-        ):
-            yield f"{record.num_rows:,} answers of a model"
+        if earlier.get("version") != operator.get("version"):
+            return f"this version of nextscale has changed the operator {name}"
+
+        # A text that is no longer among our prompts has made way for one that is.
+        prompts = dict(_list_prompts(operator))
+        for place, earlier_prompt in _list_prompts(earlier):
+            bundled = {read_prompt(str(path)): path.name for path in PROMPTS.glob("*.txt")}
+            if earlier_prompt not in bundled and prompts.get(place) in bundled:
+                return f"nextscale's prompt {bundled[prompts[place]]} differs from the earlier one"
+    return ""
 
 
-def _changes_questions(old: Any, new: Any, name: str = "") -> bool:
-    """Return whether new settings of an operator need new answers instead of the stored ones.
+def _load_operators(storage: Storage, record: TableRecord) -> dict[str, Any]:
+    """Return the described operators that have computed a table, by the names of their classes."""
+    run = run_of(storage, record)
+    operators = run["config"].get("operators", ()) if run else ()
+    return {operator["class"]: operator for operator in operators}
 
-    ``old`` and ``new`` are results of `describe`, or their values for the parameter ``name``.
-    """
-    if name in _ONLY_FOR_CHECKS:
-        return False
-    if name == "max_tokens":  # A higher limit only repeats the answers that were truncated.
-        return old is None or new is None or bool(new < old)
-    if isinstance(old, dict) and isinstance(new, dict):
-        return any(_changes_questions(old.get(key), new.get(key), key) for key in {*old, *new})
-    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        return any(map(_changes_questions, old, new))
-    return bool(old != new)
+
+def _list_prompts(described: Any, place: str = "") -> Iterator[tuple[str, str]]:
+    """Yield each prompt in a result of `describe`, with the names and indices that lead to it."""
+    if isinstance(described, dict | list):
+        items = described.items() if isinstance(described, dict) else enumerate(described)
+        for name, value in items:
+            yield from _list_prompts(value, f"{place}.{name}")
+    elif place.endswith("prompt") and described:
+        yield place, described

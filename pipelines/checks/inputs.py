@@ -7,7 +7,7 @@ from functools import singledispatch
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.providers import provider_of
 from nextscale.infra.tables.leases import check_lease_support
-from nextscale.infra.tables.record_format import check_workspace_format
+from nextscale.infra.tables.record_format import read_workspace_format
 from nextscale.operators.operator import Operator, with_encoders
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
@@ -93,7 +93,7 @@ def _check_workspace(
         if provider_of(source.storage.root):
             source.storage.check()
     recipe.storage.check(writable=True)
-    check_workspace_format(recipe.storage)
+    read_workspace_format(recipe.storage)
 
     listings = list_sources(recipe.sources)
     for source in recipe.sources:

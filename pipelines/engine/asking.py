@@ -1,13 +1,12 @@
 """Get all answers that a phase needs from a server, before its operators run.
 
-    rows to compute -> questions without an answer -> server -> responses/<table>/… -> the phase
+    rows to compute -> questions without a stored answer -> server -> answers/ -> the phase
 
 The requests flow continuously, across batches and parts. They never wait for the phase's networks,
-and vLLM's engines have released their GPUs when those start. The operators then find the answers
-in the workspace. This costs a second decoding of each image, which is little beside an answer.
+and vLLM's engines have released their GPUs when those start.
 
-The rows are divided into *spans*. A finished span leaves a file, so a resumed run does not even
-decode its rows. Each server gets one worker, which is an actor on Ray.
+The rows are divided into *spans* (see `questions`). A finished span leaves a file, so a resumed run
+does not even read its rows. Each server gets one worker, which is an actor on Ray.
 """
 
 import logging
@@ -20,13 +19,15 @@ from typing import Any
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import NextscaleError, WorkerError
+from nextscale.infra.tables.answer_files import warn_of_damage
 from nextscale.operators.operator import asks_server
 from nextscale.operators.vlm.request import RequestParameters
-from nextscale.pipelines.engine.ask_worker import AskWorker, Report, Span
+from nextscale.pipelines.engine.ask_worker import AskWorker, Report
 from nextscale.pipelines.engine.in_process import hold_crash_marker, start_ray_after_crash
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.progress import Progress, per_second
+from nextscale.pipelines.engine.questions import Span
 from nextscale.pipelines.engine.session import count_workers, start_ray, uses_ray
 
 logger = logging.getLogger(__name__)
@@ -261,6 +262,8 @@ class _Meter:
             return
         self._latest[worker] = report
         self._totals.update(report.counts)
+        for path in report.damaged:
+            warn_of_damage(path)
         tokens = report.counts["answer_tokens"] + report.counts["prompt_tokens"]
         self._costs.add_amounts({"vlm_tokens": tokens, "cpu_s": report.counts["cpu_ms"] / 1000})
         self._costs.save_at_intervals()

@@ -48,6 +48,7 @@ from nextscale.pipelines.engine.one_pass import (
     choose_followers,
     join_other_sources,
 )
+from nextscale.pipelines.engine.paid_work import paying
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
@@ -104,7 +105,8 @@ def run_phase(
         job = make_job(storage, phase, retry)
         if uses_ray():
             job = with_unit_inputs(job)
-        parts = tuple(_update_parts(job, sized, costs, other_sources))
+        with paying(storage, phase):
+            parts = tuple(_update_parts(job, sized, costs, other_sources))
     except BaseException:  # This includes Ctrl-C.
         costs.add_amounts(take_used())  # Count what an unfinished `prepare` has used.
         costs.save()

@@ -2,7 +2,7 @@
 
 Previous rows are looked up by the *origin* of their part, the stable name of the source part from
 which it derives. A sample can move to another part when its source changes. Records log such moves,
-so reusable rows and stored model answers are also looked up in the logged parts.
+so reusable rows are also looked up in the logged parts.
 """
 
 from collections import defaultdict
@@ -21,8 +21,7 @@ from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of
 from nextscale.infra.tables.records import Part, TableRecord, load_variants
-from nextscale.operators.operator import asks_server
-from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
+from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Retry
 from nextscale.pipelines.engine.row_inputs import (
@@ -191,38 +190,20 @@ class Job:
         """Return the file for the unit of part ``number`` that begins at row ``start``."""
         return f"{self.units(number)}/{start:09d}-n{num_rows}{SUFFIX}"
 
-    def answers(self, number: int) -> StoredAnswers:
-        """Return the cached answers of vision-language models about a part's samples."""
-        answers = self.answers_of(self.phase.input.part(number).origin)
-        if not any(map(asks_server, self.phase.operators)):
-            return answers
-        return replace(answers, provisional_folder=self.asked_folder(number))
-
-    def answers_of(self, origin: str) -> StoredAnswers:
-        """Return the stored answers about the samples of the part with this origin.
-
-        Answers are also looked up in the parts that samples have moved from, and in the cache of
-        `nextscale estimate`.
-        """
-        source_part, _, _ = _origin_prefixes(origin)
-        # Follow all moves, and not only the latest. A sample that was rejected at the time of its
-        # move still has its answers under its old part.
-        earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
-        other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
-        return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
+    def open_answers(self) -> StoredAnswers:
+        """Return the workspace's answers of models. Keep the result, because it caches indexes."""
+        if self.phase.answers_in is not None:
+            return StoredAnswers(self.phase.answers_in)
+        return StoredAnswers(self.storage, self.phase.table)
 
     @property
     def asked_root(self) -> str:
-        """The temporary folder that records which rows a server was asked about (see `asking`)."""
+        """The temporary folder in which `asking` hands the answers of a server to the phase."""
         return f"{self.phase.table}/_units/asked"
 
     def asked_folder(self, number: int) -> str:
         """Return the folder in `asked_root` for the rows that a part has to compute now."""
         return f"{self.asked_root}/{self.units(number).rpartition('/')[2]}"
-
-    def answers_folder(self, origin: str) -> str:
-        """Return the folder with the stored answers about the samples of a part."""
-        return f"{ANSWERS}/{self.phase.table}/{origin}"
 
     def old_rows(self, parts: Iterable[int]) -> pa.Table:
         """Return the key, error, digests and location of each row in the given previous parts."""

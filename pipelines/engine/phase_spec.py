@@ -106,6 +106,8 @@ class PhaseSpec:
     other_sources: tuple["PhaseSpec", ...] = ()
     # The default size of a unit on GPUs, if the networks' inputs are larger than two small images.
     gpu_unit_rows: int | None = None
+    # The workspace with the answers of models, if the table is in a temporary one.
+    answers_in: Storage | None = None
 
     @property
     def all_operators(self) -> tuple[Operator, ...]:

@@ -15,7 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CHOICES, CORRECTED
+from nextscale.infra.schema import ANSWERS_COLUMN, CHOICES, CORRECTED, IDENTIFYING
 from nextscale.operators.operator import (
     Operator,
     apply,
@@ -24,6 +24,7 @@ from nextscale.operators.operator import (
     needs_device,
     preprocess,
 )
+from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.operator_times import measure
 from nextscale.pipelines.engine.phase_spec import TRANSIENT
 from nextscale.pipelines.engine.zero_copy import from_column, to_column
@@ -58,7 +59,7 @@ class Stages:
         ``stored`` names the columns of the output table, which are always kept.
         """
         # Operators do not declare the optional columns, because they also work without them.
-        needed = {"sample_id", "error", CHOICES, CORRECTED, *stored}
+        needed = {"sample_id", "error", CHOICES, CORRECTED, ANSWERS_COLUMN, *IDENTIFYING, *stored}
         # An operator that is preprocessed here no longer needs the media (the `TRANSIENT` columns).
         # Other operators need all columns that they read.
         for number, operator in enumerate((*self.device, *self.after)):
@@ -190,9 +191,11 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
 
 def operators_for_questions(operators: Sequence[Operator], index: int) -> tuple[Operator, ...]:
     """Return the earlier operators whose results ``operators[index]`` needs to ask its model."""
-    # The encoder only runs for the comparison of the answers with the images.
-    without_encoder = replace(operators[index], caption_encoder=None)  # type: ignore[type-var]
-    reads = set(without_encoder.reads) - {"error"}
+    asking = operators[index]
+    if isinstance(asking, RequestParameters):
+        # The encoder only runs for the comparison of the answers with the images.
+        asking = replace(asking, caption_encoder=None)
+    reads = set(asking.reads) - {"error"}
     needed: list[Operator] = []
     for operator in reversed(operators[:index]):
         if _depends_on(reads, [operator]):

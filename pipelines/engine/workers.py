@@ -30,17 +30,14 @@ from nextscale.infra.schema import ERROR_TYPE, PREVIOUS
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, USES, take_used
 from nextscale.infra.tables.records import Part
-from nextscale.operators.operator import asks_model
-from nextscale.operators.vlm.stored_answers import (
-    StoredAnswers,
-    merge_answers,
-    use_answers,
-)
+from nextscale.operators.operator import asks_server
+from nextscale.operators.vlm.stored_answers import use_answers
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.one_pass import FollowerWorker
 from nextscale.pipelines.engine.operator_times import MEASURED, TIMES_TYPE
 from nextscale.pipelines.engine.pool import Retry, count_failed
+from nextscale.pipelines.engine.questions import read_spans, with_answers
 from nextscale.pipelines.engine.reuse import (
     OLD,
     PreviousRows,
@@ -145,11 +142,11 @@ class UnitWorker:
         self.followers = list(map(FollowerWorker, job.phase.followers, job.followers))
         self.num_batches = 0
         self._idle_since_s: float | None = None
+        self.answers = job.open_answers()
 
-        # These cache the latest part's stored rows and vision-language model answers, each as (part
-        # number, value).
+        # These cache the latest part's stored rows and answers of servers, each with its number.
         self.previous: tuple[int, PreviousRows] | None = None
-        self.answers: tuple[int, StoredAnswers] | None = None
+        self.spans: tuple[int, pa.Table] | None = None
 
         limit_batch_rows(sys.maxsize)  # An earlier phase may have lowered the limit.
         # Closing `settings` restores the thread counts and the batch limit of the process.
@@ -232,13 +229,7 @@ class UnitWorker:
     def infer(self, works: list[Work]) -> None:
         """Run the second stage: apply the GPU operators, and update the ``works`` in place."""
         started_s = time.perf_counter()
-        if any(asks_model(operator) for operator in self.stages.device):
-            # Answers of vision-language models are cached by part, so batches cannot span units.
-            for work in works:
-                self._infer_together([work])
-        else:
-            self._infer_together(works)
-
+        self._infer_together(works)
         ended_s = time.perf_counter()
         for work in works:
             work.device_s = (ended_s - started_s) / len(works)
@@ -249,7 +240,6 @@ class UnitWorker:
     def _infer_together(self, works: list[Work]) -> None:
         """Run the GPU operators in batches that span the units, and replace each ``computed``."""
         with self._track_usage(works[0]):
-            self._select_answer_cache(works[0].unit["part"])
             for index, follower in enumerate(self.followers):
                 self._infer_tables(follower.stages, [work.precomputed[index] for work in works])
             # Units that run together fill only one batch, so they need no progress report.
@@ -287,7 +277,6 @@ class UnitWorker:
         started_s = time.perf_counter()
         unit = work.unit
         with self._track_usage(work):
-            self._select_answer_cache(unit["part"])
             # Followers are written first, because a resumed run skips a unit that has a file.
             for index, tables in work.precomputed.items():
                 follower = self.followers[index]
@@ -341,10 +330,13 @@ class UnitWorker:
         work.used.update(take_used())
         work.operator_times += MEASURED.take().to_rows()
 
-    def _select_answer_cache(self, part: int) -> None:
-        """Switch to a part's cache of vision-language model answers, unless it is already open."""
-        if self.answers is None or self.answers[0] != part:
-            self.answers = part, self.job.answers(part)
+    def _with_answers(self, part: int, batch: pa.Table) -> pa.Table:
+        """Add the answers that servers have given before the phase. The last part is cached."""
+        if not any(map(asks_server, self.job.phase.operators)):
+            return batch
+        if self.spans is None or self.spans[0] != part:
+            self.spans = part, read_spans(self.job, part)
+        return with_answers(batch, self.spans[1])
 
     def _previous_rows(self, part: int) -> PreviousRows:
         """Return a part's rows to compute and their previous values. The last part is cached."""
@@ -384,7 +376,6 @@ class UnitWorker:
         work.is_first = not self.num_batches
         batch_started_s = time.perf_counter()
         with self._track_usage(work):
-            self._select_answer_cache(unit["part"])
             unit_rows = read_unit_input(self.job, unit)
             if unit_rows is None:
                 all_rows = self._previous_rows(unit["part"]).split.rows
@@ -394,6 +385,7 @@ class UnitWorker:
                 reused, changed = self._find_changed(unit["part"], rows, loaded)
                 work.reused += reused
                 if len(changed):
+                    changed = self._with_answers(unit["part"], changed)
                     work.computed.append(self._run_within_memory(run, changed))
                 computed_s = time.perf_counter()
 
@@ -443,14 +435,12 @@ class UnitWorker:
 
     def _run_within_memory(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
         """Return ``run(batch)``. Whenever memory runs out, halve the batch size and continue."""
-        assert self.answers is not None
-        _, cached_answers = self.answers  # The part's answers from vision-language models.
         tables: list[pa.Table] = []
         num_done = 0
         while num_done < len(batch):
             rows = batch.slice(num_done, max_batch_rows())
             try:
-                with use_answers(cached_answers):
+                with use_answers(self.answers):
                     tables.append(run(rows))
                 num_done += len(rows)
                 continue
@@ -668,8 +658,6 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
     # A phase with `assign_ids` may write duplicate keys, because that hook resolves them later.
     is_unique = phase.assign_ids is None
     file_digest = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
-    if any(map(asks_model, phase.operators)):
-        _merge_answers(job, part, split, table[phase.key])
 
     num_recovered = 0
     if len(split.retried):
@@ -699,27 +687,6 @@ def remove_precomputed(job: Job, part: int) -> None:
     """Remove the precomputed rows of a part that is finished."""
     for folder in job.precomputed_folders(part):
         job.storage.remove(folder)
-
-
-def _merge_answers(job: Job, part: int, split: Split, ids: pa.ChunkedArray) -> None:
-    """Merge the cached vision-language model answers for a part, whose rows have the ``ids``.
-
-    Answers about rows that have moved here are copied from the caches of their earlier parts.
-    """
-    own_cache = job.answers(part)
-    is_in_part = pc.is_in(split.old[job.phase.key], ids.combine_chunks())
-    old_parts = pc.unique(split.old["part"].filter(is_in_part)).to_pylist()
-    old_part_names = {job.previous.parts[number].origin for number in old_parts if job.previous}
-
-    folders = [job.answers_folder(origin) for origin in sorted(old_part_names)]
-    # Add the caches of `nextscale estimate`, and of parts that samples left in earlier runs.
-    folders += own_cache.other_folders
-    other_caches = [
-        StoredAnswers(job.storage, folder)
-        for folder in dict.fromkeys(folders)
-        if folder != own_cache.folder
-    ]
-    merge_answers(own_cache, other_caches, ids)
 
 
 def _describe(job: Job, part: int, num_rows: int, metadata: dict[str, str]) -> FinishedPart:

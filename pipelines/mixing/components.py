@@ -47,8 +47,10 @@ class MixResult(NamedTuple):
     removals: dict[str, dict[str, int]]  # The result of `count_removals` for each component.
 
 
-def build_datasets(recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe]) -> None:
-    """Run the DAG of each component's dataset up to its tokens, without asking for confirmation.
+def build_datasets(
+    recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe], *, yes: bool
+) -> None:
+    """Run the DAG of each component's dataset up to its tokens. ``yes`` is as for `run`.
 
     The ``later_recipes`` are not packed. They are only curated, to find their held-out samples.
 
@@ -56,11 +58,11 @@ def build_datasets(recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe
         ConfigError: A component's dataset has no documents.
     """
     for recipe in later_recipes:
-        run(recipe, "curate", yes=True)
+        run(recipe, "curate", yes=yes)
     datasets = distinct_datasets(recipes)
-    _calibrate_on_all(datasets)
+    _calibrate_on_all(datasets, yes=yes)
     for recipe in datasets:
-        run(recipe, "tokenize", yes=True)
+        run(recipe, "tokenize", yes=yes)
         if not count_documents(recipe):
             raise ConfigError(
                 f"dataset {recipe.dataset} has no documents: apply the fix above, or remove its "
@@ -136,7 +138,7 @@ def dataset_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, 
     return names
 
 
-def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
+def _calibrate_on_all(datasets: Sequence[Recipe], *, yes: bool) -> None:
     """Calibrate the shared tokenizer on the images of all datasets, if it needs a calibration."""
     with_images = [recipe for recipe in datasets if recipe.has_images]
     # A dataset with several levels contributes the images of one level.
@@ -145,7 +147,7 @@ def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
     if not recipes:
         return
     for recipe in recipes:
-        run(recipe, "curate", yes=True)
+        run(recipe, "curate", yes=yes)
     storage = recipes[0].storage
     with leases.use_workspace(storage):
         documents = [

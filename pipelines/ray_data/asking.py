@@ -4,20 +4,22 @@ An actor works on many batches at once, so its requests flow continuously. The a
 their rows in `ANSWERS_COLUMN`, where the operators of the next stage find them.
 """
 
-import json
-import threading
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from nextscale.infra.errors import ServerUnavailableError, UnusableAnswersError
+from nextscale.infra.schema import ANSWERS_COLUMN
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.operator import Operator, apply
-from nextscale.operators.vlm.answers import ANSWERS_COLUMN
-from nextscale.operators.vlm.asker import Asker, Reply
+from nextscale.operators.vlm.answerer import Answerer
+from nextscale.operators.vlm.answers import hand_over, with_sample_ids
+from nextscale.operators.vlm.client import HOW_TO_CONTINUE
 from nextscale.operators.vlm.request import RequestParameters
+from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, StoredAnswers
 from nextscale.pipelines.engine.stages import operators_for_questions
 
 if TYPE_CHECKING:
@@ -26,17 +28,24 @@ if TYPE_CHECKING:
 BLOCK_ROWS = 128  # A call returns when it has all answers for this many rows.
 OPEN_BLOCKS = 32  # An actor works on this many blocks at once.
 DECODED_ROWS = 16
+_HOW_TO_KEEP = ". The answers so far are lost: pass `workspace`, so that a later run continues"
 
 ToRows = Callable[[pa.Table], pa.Table]
 """Converts a batch of the user's dataset to the columns that operators read."""
 
 
 def map_questions(
-    dataset: "Dataset", name: str, to_rows: ToRows, operators: Sequence[Operator], index: int
+    dataset: "Dataset",
+    name: str,
+    to_rows: ToRows,
+    operators: Sequence[Operator],
+    index: int,
+    workspace: Storage | None,
 ) -> "Dataset":
     """Add the stage that asks the questions of ``operators[index]``, under a step's ``name``.
 
-    It has one actor for each server or vLLM engine. Raises ConfigError if too few GPUs exist.
+    It has one actor for each server or vLLM engine. With a ``workspace``, they use its stored
+    answers. Raises ConfigError if too few GPUs exist.
     """
     import ray.data
 
@@ -61,7 +70,12 @@ def map_questions(
     )
     return dataset.repartition(target_num_rows_per_block=BLOCK_ROWS).map_batches(
         type(f"{name}.ask", (_AskActor,), {}),  # Ray's dashboard shows the name of the class.
-        fn_constructor_args=(to_rows, operators_for_questions(operators, index), operator),
+        fn_constructor_args=(
+            to_rows,
+            operators_for_questions(operators, index),
+            operator,
+            workspace,
+        ),
         compute=pool,
         batch_format="pyarrow",
         batch_size=BLOCK_ROWS,
@@ -73,44 +87,44 @@ class _AskActor:
     """Adds the answers to each row. One thread at a time decodes images and queues requests."""
 
     def __init__(
-        self, to_rows: ToRows, preceding: Sequence[Operator], operator: RequestParameters
+        self,
+        to_rows: ToRows,
+        preceding: Sequence[Operator],
+        operator: RequestParameters,
+        workspace: Storage | None,
     ) -> None:
         self._to_rows = to_rows
         self._preceding = preceding
         self._operator = operator
-        self._feeding = threading.Lock()
-        self._asker: Asker | None = None  # It starts with the first question.
+        self._has_store = workspace is not None
+        self._answerer = Answerer(operator, StoredAnswers(workspace) if workspace else None)
+        self._close = weakref.finalize(self, self._answerer.close)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        answers: list[dict[str, Any]] = [{} for _ in range(len(batch))]
-        has_answers = ANSWERS_COLUMN in batch.column_names  # They are for an earlier operator.
-        if has_answers:
-            answers = [json.loads(text) for text in batch[ANSWERS_COLUMN].to_pylist()]
+        try:
+            return self._add_answers(batch)
+        except (ServerUnavailableError, UnusableAnswersError) as error:
+            with self._answerer.decoding:  # No thread may raise before the answers are saved.
+                self._close()
+            if self._has_store:
+                raise
+            raise type(error)(str(error).replace(HOW_TO_CONTINUE, _HOW_TO_KEEP)) from None
 
-        futures = []
-        with self._feeding:
+    def _add_answers(self, batch: pa.Table) -> pa.Table:
+        keys: list[tuple[int, AnswerKey]] = []
+        futures: dict[AnswerKey, Future[Answer]] = {}
+        with self._answerer.decoding:
             for start in range(0, len(batch), DECODED_ROWS):
-                end = start + DECODED_ROWS
-                futures += self._send(batch[start:end], answers[start:end])
-        for future in futures:
-            future.result()
+                rows = self._to_rows(batch.slice(start, DECODED_ROWS))
+                for operator in self._preceding:
+                    rows = apply(operator, rows)
+                questions = self._operator.questions(rows)
+                keys += [(start + row, question.key) for row, question in questions]
+                futures |= self._answerer.submit(with_sample_ids(rows, questions))
+        answers = self._answerer.wait(futures)
 
-        batch = batch.drop_columns(ANSWERS_COLUMN) if has_answers else batch
-        return batch.append_column(ANSWERS_COLUMN, pa.array(map(json.dumps, answers), pa.string()))
-
-    def _send(self, batch: pa.Table, answers: Sequence[dict[str, Any]]) -> list[Future[object]]:
-        """Queue the questions of some rows, whose answers will be added to ``answers``."""
-
-        def receive(row: int, key: str, reply: Reply) -> None:
-            answers[row][key] = vars(reply.answer)
-
-        rows = self._to_rows(batch)
-        for operator in self._preceding:
-            rows = apply(operator, rows)
-        futures = []
-        for row, question in self._operator.questions(rows):
-            if self._asker is None:
-                self._asker = Asker(self._operator)
-                weakref.finalize(self, self._asker.__exit__)
-            futures.append(self._asker.submit(question, partial(receive, row, question.key)))
-        return futures
+        earlier = [None] * len(batch)
+        if ANSWERS_COLUMN in batch.column_names:  # These answers are for an earlier operator.
+            earlier = batch[ANSWERS_COLUMN].to_pylist()
+            batch = batch.drop_columns(ANSWERS_COLUMN)
+        return batch.append_column(ANSWERS_COLUMN, hand_over(earlier, keys, answers))

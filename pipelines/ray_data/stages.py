@@ -5,6 +5,7 @@ be processed gets an ``error`` (stage, type, message), and later stages pass it 
 stay, unless a stage writes one of the same name. `resample` and `write_packs` have their own files.
 """
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -13,6 +14,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, SOURCE_TEXTS, sample_id
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
@@ -46,6 +48,8 @@ Operators = Sequence[Operator | str | Mapping[str, Any]]
 """Objects, names or sections, as in a recipe: ``["clarity", {"use": "topics", "floor": 0.2}]``."""
 Settings = Mapping[str, Any] | None
 """The keys and values of a section of a recipe."""
+Workspace = str | os.PathLike[str] | None
+"""A folder or bucket that stores the answers of models, such as the workspace of a recipe."""
 
 DEFAULT_NAME = "data"
 _WHOLE_VIDEO = {"start_s": None, "end_s": None}
@@ -88,6 +92,7 @@ def score_images(
     *,
     encoder: ImageFeatures | str | None = None,
     crop_bars: bool = False,
+    workspace: Workspace = None,
     **options: Any,
 ) -> "Dataset":
     """Add the scores of operators for a dataset's images, and properties such as ``width``.
@@ -105,6 +110,8 @@ def score_images(
             it, they use small bundled models.
         crop_bars: Whether to remove the bars of letterboxed images. Later stages that decode the
             images then need this argument too.
+        workspace: A folder that all nodes see, in which the answers of models are stored. A later
+            run or a recipe with this workspace does not pay for them again.
         options: Keyword arguments for ``Dataset.map_batches``. With ``num_gpus``, the networks run
             in actors, and CPU tasks decode for them.
 
@@ -115,7 +122,13 @@ def score_images(
     sections = _score_sections(operators, encoder)
     recipe = _build_recipe(ImageRecipe, **sections, probe={"crop_bars": crop_bars})
     steps = recipe.media_operators(recipe.scores[0])
-    step = Step("score", steps, results_of(steps), Media(column, "bytes", crop_bars))
+    step = Step(
+        "score",
+        steps,
+        results_of(steps),
+        Media(column, "bytes", crop_bars),
+        workspace=_open(workspace),
+    )
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -127,6 +140,7 @@ def score_clips(
     *,
     encoder: ImageFeatures | str | None = None,
     crop_bars: bool = False,
+    workspace: Workspace = None,
     **options: Any,
 ) -> "Dataset":
     """Add the scores of operators for a dataset's clips, and properties such as ``duration_s``.
@@ -138,7 +152,8 @@ def score_clips(
     sections = _score_sections(operators, encoder)
     recipe = _build_recipe(VideoRecipe, **sections, clips={"probe": {"crop_bars": crop_bars}})
     steps = recipe.media_operators(recipe.scores[0])
-    step = Step("score", steps, results_of(steps), Media(column, "paths", crop_bars), _WHOLE_VIDEO)
+    media = Media(column, "paths", crop_bars)
+    step = Step("score", steps, results_of(steps), media, _WHOLE_VIDEO, workspace=_open(workspace))
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -198,6 +213,7 @@ def recaption_images(
     *,
     encoder: ImageFeatures | str | None = None,
     crop_bars: bool = False,
+    workspace: Workspace = None,
     **options: Any,
 ) -> "Dataset":
     """Let a vision-language model write the column ``text`` for each image (paper, 5.2).
@@ -213,13 +229,17 @@ def recaption_images(
     """
     sections = {"captions": {"operator": settings or {}}, **_encoder_section(encoder)}
     caption = _build_recipe(ImageRecipe, **sections).captions.operator
-    probe = (Probe(crop_bars=crop_bars),) if caption.asks_model else ()
-    media = Media(column, "bytes", crop_bars) if probe else None
-    operators = (*probe, *with_encoders([caption]), FailBadCaptions())
+    probe = Probe(crop_bars=crop_bars)
+    media = Media(column, "bytes", crop_bars) if caption.asks_model else None
+    operators = (*with_encoders([replace(caption, probe=probe)]), FailBadCaptions())
+    if caption.encoder:
+        operators = (probe, *operators)
     # A model only needs the given caption if its prompt quotes it.
     quoted = {name for style in caption.all_styles for name in style.reads}
     defaults = {} if "caption" in quoted else {"caption": None}
-    step = Step("recaption", operators, results_of([caption]), media, defaults)
+    step = Step(
+        "recaption", operators, results_of([caption]), media, defaults, workspace=_open(workspace)
+    )
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -229,6 +249,7 @@ def recaption_clips(
     batch_rows: int = 16,
     *,
     encoder: ImageFeatures | str | None = None,
+    workspace: Workspace = None,
     **options: Any,
 ) -> "Dataset":
     """Write each clip's ``text``, and the ``transitions`` between its selected frames (paper, 5.4).
@@ -243,7 +264,9 @@ def recaption_clips(
     if transitions.engine != "given":
         defaults["caption"] = None
     operators = (transitions, FailBadCaptions())
-    step = Step("recaption", operators, results_of(operators), defaults=defaults)
+    step = Step(
+        "recaption", operators, results_of(operators), defaults=defaults, workspace=_open(workspace)
+    )
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -340,6 +363,10 @@ def identify_codes(codes: ExtractCodes) -> str:
         )
     with explain_errors():
         return row_spec({"operators": (codes,)})
+
+
+def _open(workspace: Workspace) -> Storage | None:
+    return None if workspace is None else Storage(os.fspath(workspace))
 
 
 def _score_sections(operators: Operators, encoder: ImageFeatures | str | None) -> dict[str, Any]:

@@ -18,18 +18,28 @@ import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE, FRAMES, SAMPLES
+from nextscale.infra.schema import (
+    ANSWERS_COLUMN,
+    ERROR_TYPE,
+    FILE_TYPE,
+    FRAMES,
+    SAMPLES,
+    Content,
+    hash_file,
+)
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.operator import Operator, prepare_operators
-from nextscale.operators.vlm.answers import ANSWERS_COLUMN
 from nextscale.operators.vlm.request import RequestParameters
+from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
 from nextscale.operators.vlm.trial import reach_servers, try_servers
 from nextscale.operators.vlm.vllm_server import check_vllm
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
 from nextscale.pipelines.engine.stages import Stages, split_stages
 from nextscale.pipelines.ray_data.asking import map_questions
+from nextscale.pipelines.upgrade import upgrade_workspace
 
 if TYPE_CHECKING:
     from ray.data import Dataset
@@ -70,12 +80,18 @@ class Step:
     consumed: tuple[str, ...] = ()  # The large columns that the outputs replace.
     # The types of further columns that operators read.
     types: pa.Schema = field(default=pa.schema([]), compare=False)
+    workspace: Storage | None = None  # If given, models' answers are found and stored there.
     folder: str = field(default_factory=os.getcwd)  # Relative paths of videos start here.
     token: uuid.UUID = field(default_factory=uuid.uuid4)  # It identifies the step in all processes.
 
     @cached_property
     def stages(self) -> Stages:
         return split_stages(self.operators)
+
+    @cached_property
+    def answers(self) -> StoredAnswers | None:
+        """The stored answers of the `workspace`. Only workers use this, because it has locks."""
+        return StoredAnswers(self.workspace) if self.workspace else None
 
     @cached_property
     def inputs(self) -> tuple[str, ...]:
@@ -111,6 +127,10 @@ class Step:
 
     def to_rows(self, batch: pa.Table) -> pa.Table:
         """Return the columns that the operators read, and the user's columns with their prefix."""
+        rows = self._convert(batch)
+        return _fail_forgotten(self.workspace, rows) if self.workspace else rows
+
+    def _convert(self, batch: pa.Table) -> pa.Table:
         self.check(batch.schema)
         columns = {"error": errors_of(batch)}
         for name in self.inputs:
@@ -121,6 +141,8 @@ class Step:
 
         if ANSWERS_COLUMN in batch.column_names:
             columns[ANSWERS_COLUMN] = batch[ANSWERS_COLUMN]
+        if self.workspace and "sample_id" in batch.column_names:  # Takedowns find answers by it.
+            columns["sample_id"] = batch["sample_id"].cast(pa.string())
 
         replaced = {*self.outputs, *self.consumed, "error", ANSWERS_COLUMN}
         own = {_OWN + name: batch[name] for name in batch.column_names if name not in replaced}
@@ -143,6 +165,19 @@ class Step:
         own_columns = [name for name in rows.column_names if name.startswith(_OWN)]
         columns = {name.removeprefix(_OWN): rows[name] for name in own_columns}
         return pa.table(columns | {name: rows[name] for name in (*self.outputs, "error")})
+
+
+def _fail_forgotten(workspace: Storage, rows: pa.Table) -> pa.Table:
+    """Fail the samples that a takedown has removed, so that they get no new answers."""
+    if not forgotten.exist(workspace):
+        return rows
+    contents: list[list[Content]] = [[] for _ in range(len(rows))]
+    for name, identify in (("sample_id", str), ("bytes", hash_file)):
+        for row, value in enumerate(rows[name].to_pylist() if name in rows.column_names else ()):
+            contents[row] += [Content(identify(value))] if value else []
+    is_listed = pa.array(forgotten.are_listed(workspace, contents), pa.bool_())
+    errors = pc.if_else(is_listed, pa.scalar(forgotten.ERROR, ERROR_TYPE), rows["error"])
+    return rows.set_column(rows.column_names.index("error"), "error", errors)
 
 
 def results_of(operators: Iterable[Operator]) -> tuple[str, ...]:
@@ -170,11 +205,17 @@ def map_step(
     with explain_errors():
         check_weights(step.operators)
         prepare_operators(step.operators)
+        if step.workspace:
+            step.workspace.check(writable=True)
+            forgotten.require_finished(step.workspace)
+            upgrade_workspace(step.workspace)
     for index, operator in enumerate(step.operators):
         if isinstance(operator, RequestParameters) and operator.asks_model:
-            _check_model(step.name, operator)
+            _check_model(step, operator)
             if operator.asks_server:
-                dataset = map_questions(dataset, step.name, step.to_rows, step.operators, index)
+                dataset = map_questions(
+                    dataset, step.name, step.to_rows, step.operators, index, step.workspace
+                )
 
     batches: dict[str, Any] = {"batch_format": "pyarrow", "batch_size": batch_rows}
     if not options.get("num_gpus"):
@@ -188,20 +229,20 @@ def map_step(
     return dataset.map_batches(_as_task(f"{step.name}.finish", step, Step.finish), **batches)
 
 
-def _check_model(stage: str, operator: RequestParameters) -> None:
+def _check_model(step: Step, operator: RequestParameters) -> None:
     """Try an operator's server from all nodes. Raises ConfigError if it would not get answers."""
     from nextscale.infra.cluster import run_on_other_nodes
 
     try:
-        if not operator.ask:
-            raise ConfigError("`ask: false` needs the stored answers of a recipe: remove it")
-        if operator.engine == "vllm":
+        if not operator.ask and step.workspace is None:
+            raise ConfigError("`ask: false` needs stored answers: pass `workspace`, or remove it")
+        if operator.ask and operator.engine == "vllm":
             check_vllm(operator)
         elif operator.sends_requests:
             try_servers(operator)
             run_on_other_nodes(partial(reach_servers, operator))
     except ConfigError as error:
-        raise ConfigError(f"{stage}: {error}") from None
+        raise ConfigError(f"{step.name}: {error}") from None
 
 
 class _GpuActor:
@@ -211,7 +252,8 @@ class _GpuActor:
         self.step = step
 
     def __call__(self, rows: pa.Table) -> pa.Table:
-        return self.step.stages.infer(rows)
+        with use_answers(self.step.answers):
+            return self.step.stages.infer(rows)
 
 
 def _as_task(
@@ -220,7 +262,9 @@ def _as_task(
     """Return a function that calls a method of the step, and that Ray's dashboard shows by name."""
 
     def task(batch: pa.Table) -> pa.Table:
-        return method(_first_copy(step), batch)
+        loaded_step = _first_copy(step)
+        with use_answers(loaded_step.answers):
+            return method(loaded_step, batch)
 
     task.__name__ = name
     return task

@@ -27,7 +27,7 @@ from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import leases, records, versions
 from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.record_format import check_workspace_format
+from nextscale.infra.tables.record_format import read_workspace_format
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
@@ -134,7 +134,7 @@ def _check_workspace(storage: Storage) -> None:
     """Raise ConfigError if the workspace cannot be written, or belongs to a recipe."""
     leases.check_lease_support(storage)
     storage.check(writable=True)
-    check_workspace_format(storage)
+    read_workspace_format(storage)
     if storage.exists(Tables.SAMPLES):
         # A recipe would replace these tables, and its takedowns would not reach these packs.
         raise ConfigError(f"write_packs: {storage.root} belongs to a recipe: choose another folder")

@@ -52,6 +52,7 @@ class Scored:
     groups: Mapping[str, tuple[TableRecord, ...]]  # Each source's score tables, by source name.
     parts: tuple[ScoredPart, ...]  # Each part of the samples, with the tables that rules may read.
     overrides: TableRecord | None = None
+    contents: tuple[TableRecord, ...] = ()  # Each source's table with the hashes of its contents.
 
 
 @dataclass(frozen=True, kw_only=True)

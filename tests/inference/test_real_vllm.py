@@ -110,7 +110,7 @@ def curate_with_engine(environment: dict[str, str], *recipes: str) -> str:
 
 def stored_answers(folder: Path) -> list[dict]:
     """Return all answers in the workspace of a folder, sorted by sample and length."""
-    tables = [pq.read_table(file) for file in folder.glob("workspace/responses/**/*.parquet")]
+    tables = [pq.read_table(file) for file in folder.glob("workspace/answers/*.parquet")]
     columns = ["sample_id", "num_tokens", "num_prompt_tokens", "finish_reason", "text"]
     answers = pa.concat_tables(tables).select(columns).to_pylist()
     return sorted(answers, key=lambda answer: (answer["sample_id"], answer["num_tokens"]))

@@ -67,7 +67,7 @@ class _Quiet(ThreadingHTTPServer):
 @pytest.fixture
 def stored(tmp_path: Path) -> Iterator[StoredAnswers]:
     """Operators store their answers, and find them again."""
-    answers = StoredAnswers(Storage(str(tmp_path)), "responses")
+    answers = StoredAnswers(Storage(str(tmp_path)))
     with use_answers(answers):
         yield answers
 

@@ -1,18 +1,28 @@
 """Today's code continues a workspace that an earlier version has really written."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
+import yaml
 
 import nextscale
+from nextscale.infra.errors import WorkspaceBusyError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.answer_files import PIXEL_KEYS
 from nextscale.infra.tables.pins import list_pins
+from nextscale.infra.tables.record_format import FORMAT, OLDEST_FORMAT
 from nextscale.infra.training.log import LOG, read_log
+from nextscale.pipelines.checks import replaced_results
 from nextscale.pipelines.stages.score.fitted.labels import load_labels
+from nextscale.pipelines.upgrade import needs_upgrade, upgrade_workspace
+from tests.answers import read_answers
 from tests.pipelines.projects import command, select
 from tests.processes import run_code
 from tests.upgrades import earlier_workspace as earlier
+from tests.upgrades.write_workspace import NUM_ANSWERS_BEFORE_STOP
 
 pytestmark = pytest.mark.usefixtures("facts")
 
@@ -99,3 +109,84 @@ def test_a_workspace_of_format_6_is_refused_and_stays_unchanged():
     files = list_files()
     assert "has the format 6" in command("curate", "photos.yaml", status=2)
     assert list_files() == files
+
+
+def copy_recipe(dataset):
+    """Write a recipe in which neither the dataset nor its source has its earlier name."""
+    recipe = yaml.safe_load(Path(f"{dataset}.yaml").read_text())
+    recipe["sources"][0]["name"] = "renamed"
+    Path("copy.yaml").write_text(yaml.safe_dump(recipe | {"dataset": "copy"}))
+    return "copy.yaml"
+
+
+@pytest.mark.parametrize("dataset", earlier.FINISHED)
+def test_earlier_results_serve_samples_with_new_names(dataset, server):
+    output = command("curate", copy_recipe(dataset))
+    assert output.count("upgrading") == 1
+    assert not Path("workspace/responses").exists()
+    assert server.answered == []
+    assert select("SELECT count(*) FROM documents WHERE dataset = 'copy' AND error IS NULL") > [0]
+    assert "upgrading" not in command("curate", "copy.yaml")
+
+
+def test_a_higher_limit_keeps_the_earlier_answers_and_another_prompt_is_counted(
+    server, monkeypatch
+):
+    monkeypatch.setattr(replaced_results, "MAX_REQUESTS", 0)
+    output = command("curate", "stopped.yaml", "captions.operator.prompt=tags.txt", status=2)
+    assert f"pay again for {NUM_ANSWERS_BEFORE_STOP} answers" in output
+    command("curate", "photos.yaml", "captions.operator.max_tokens=300")
+    assert server.answered == []
+
+
+def test_a_takedown_reaches_the_earlier_answers(facts):
+    [sample_id] = select_photo("sample_id", earlier.LABELLED)
+    command("forget", "photos.yaml", "--where", f"sample_id = '{sample_id}'", "--verify")
+    texts = [row["text"] for row in read_answers("workspace")]
+    assert len(texts) == len(facts["answered"]) - 2 * 2  # Both takedowns remove two answers.
+    assert not any(text.endswith(f"pattern {earlier.LABELLED}.") for text in texts)
+
+
+def test_an_upgrade_that_is_killed_before_any_change_loses_nothing(facts, monkeypatch):
+    """A copy of the workspace before each change is what a kill at that moment would leave."""
+    copies = []
+
+    def copy_before(change):
+        def run(storage, path, *data):
+            if not path.startswith("leases"):
+                ignored = shutil.ignore_patterns("leases", "packs", "train*")
+                copy = f"copy-{len(copies)}"
+                copies.append(shutil.copytree("workspace", copy, symlinks=True, ignore=ignored))
+            return change(storage, path, *data)
+
+        return run
+
+    def read_store(workspace):
+        upgrade_workspace(Storage(workspace))
+        assert not needs_upgrade(Storage(workspace))
+        rows = {repr(row) for row in read_answers(workspace)}
+        return rows, Path(workspace, PIXEL_KEYS).read_text()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Storage, "writing", copy_before(Storage.writing))
+        patch.setattr(Storage, "remove", copy_before(Storage.remove))
+        expected = read_store("workspace")
+    assert len(expected[0]) == len(facts["answered"]) - 2  # The takedown has removed two.
+    assert len(copies) > 10
+    for copy in copies:
+        assert read_store(copy) == expected
+
+
+def test_an_upgrade_is_refused_during_a_run_and_marks_all_sources():
+    storage = Storage("workspace")
+    with leases.use_workspace(storage), pytest.raises(WorkspaceBusyError):
+        upgrade_workspace(storage)
+    assert Path("workspace/responses").exists()
+    upgrade_workspace(storage)
+    records = Path("workspace/samples").glob("*/_table.json")
+    assert {json.loads(path.read_text())["format"] for path in records} == {FORMAT}
+
+
+def test_each_format_that_is_upgraded_has_an_archive():
+    archives = sorted(path.name for path in earlier.ARCHIVES.glob("*.tar.xz"))
+    assert archives == [f"format-{number}.tar.xz" for number in range(OLDEST_FORMAT, FORMAT)]

@@ -33,6 +33,7 @@ from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns, passes_gate, read_for_slice
+from nextscale.pipelines.stages.recaption.shown_parts import with_shown_crops
 
 Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # Maps sample ids to lists of {text, weight}.
 
@@ -85,6 +86,7 @@ class GivenChoicesInput(_ChoicesInput):
     condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in all three.
     caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
     duplicates: tuple[TableRecord, ...] = ()  # The tables of duplicates that the conditions read.
+    crops: ScoreColumns = field(default_factory=ScoreColumns)  # The tables for `with_shown_crops`.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -92,7 +94,7 @@ class GivenChoicesInput(_ChoicesInput):
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's kept samples. With ``routes``, they also have `ROUTED_STYLE`."""
-        rows = super().rows(storage, part)
+        rows = with_shown_crops(storage, self.crops, self.parts[part], super().rows(storage, part))
         if not self.routes:
             return rows
         scored = self._add_scores(storage, self.parts[part], rows)

@@ -29,7 +29,8 @@ from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart, sample_tables
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
-from nextscale.pipelines.stages.inputs import correct_captions, read_kept_ids
+from nextscale.pipelines.stages.inputs import ScoreColumns, correct_captions, read_kept_ids
+from nextscale.pipelines.stages.recaption.shown_parts import with_shown_videos
 from nextscale.pipelines.stages.select_frames import SelectedFrames
 
 CLIP_CAPTIONS = CAPTIONS.insert(CAPTIONS.get_field_index("error"), TRANSITIONS)
@@ -48,7 +49,8 @@ class CaptionedClips(NamedTuple):
 def recaption(run: Run[VideoRecipe], selected: SelectedFrames) -> CaptionedClips:
     """Caption the clips and their transitions, and apply the rules for these texts."""
     curated, parts, frames = selected
-    captions = run.update(transition_phase(run.recipe, parts, frames, curated.overrides))
+    phase = transition_phase(run.recipe, parts, frames, curated.overrides, curated.contents)
+    captions = run.update(phase)
     return CaptionedClips(parts, frames, captions, filter_captions(run, curated, captions))
 
 
@@ -68,6 +70,8 @@ class FramesInput:
     images: bool = True  # Whether `load` adds the column `candidates` with the frames.
     whole: bool = False  # Whether all slices of a dataset part form one output part.
     overrides: TableRecord | None = None  # If given, its corrected captions apply.
+    contents: ScoreColumns | None = None  # If given, it identifies the videos for a model.
+    crop_bars: bool = False  # Whether the frames have lost their bars.
     is_remote = False  # Frames are in the workspace.
 
     @property
@@ -125,6 +129,10 @@ class FramesInput:
         samples = storage.read_table(dataset_part.samples.path(dataset_part.part))
         rows = pa.concat_tables([self._clips(storage, number, samples) for number in numbers])
         rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
+        if self.contents is not None:
+            rows = with_shown_videos(
+                storage, self.contents, dataset_part, rows, crop_bars=self.crop_bars
+            )
 
         if self.documents_of is None:
             errors = without_pack_limits(rows["error"])
@@ -189,18 +197,23 @@ def transition_phase(
     parts: tuple[DatasetPart, ...],
     frames: TableRecord,
     overrides: TableRecord | None = None,
+    contents: tuple[TableRecord, ...] = (),
 ) -> Phase:
     """Return the phase that captions each clip and the transitions between its selected frames.
 
-    ``parts`` describes how the table ``frames`` is divided. ``overrides`` has corrected captions.
+    ``parts`` describes how the table ``frames`` is divided. ``overrides`` has corrected captions,
+    and ``contents`` is `Scored.contents`.
     """
     section = recipe.transitions
+    identifies_videos = contents and section.operator.asks_model
     clips = FramesInput(
         parts,
         frames,
         images="candidates" in section.operator.reads,
         whole=True,
         overrides=overrides,
+        contents=ScoreColumns(groups=contents) if identifies_videos else None,
+        crop_bars=recipe.clips.probe.crop_bars,
     )
     return Phase(
         table=Tables.CAPTIONS.of(recipe.dataset),

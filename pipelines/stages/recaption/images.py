@@ -13,6 +13,7 @@ from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SOURCE_TEXT_SCORES
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
+from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import Operator, encoders_of
 from nextscale.pipelines.decisions.columns import (
     EMBEDDING,
@@ -28,7 +29,7 @@ from nextscale.pipelines.recipes.recipe import score_schemas
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
-from nextscale.pipelines.stages.inputs import KeptInput
+from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
 from nextscale.pipelines.stages.recaption.inherited_captions import inherit_captions
@@ -70,6 +71,10 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         caption = replace(caption, keep_given=True)
 
     needs_images = has_model or bool(scorers)
+    probe = replace(recipe.probe, full_size=False)
+    if has_model:
+        caption = replace(caption, probe=probe)
+    needs_crops = has_model and probe.crop_bars
     scores = score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
     caption_scores = _find_caption_scores(recipe)
@@ -92,22 +97,30 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         condition_scores=score_columns(recipe, curated, _scores_in(recipe, all_conditions)),
         caption_scores=caption_scores,
         duplicates=tuple(table for table in duplicates if duplicates_in(table, text_conditions)),
+        crops=ScoreColumns(groups=curated.contents if needs_crops else ()),
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)
     inherited = () if curated.inherited is None else (curated.inherited,)
 
-    probe = (replace(recipe.probe, full_size=False),) if needs_images else ()
     phase = Phase(
         table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
         schema=caption_schema(scorers),
         input=kept,
         num_parts=len(parts),
-        operators=(*probe, *encoders_of([caption, *scorers]), caption, *scorers),
+        operators=(*encoders_of([caption, *scorers]), caption, *scorers),
         pool=section.pool,
         inputs=(*curated.samples, *score_tables, *kept.duplicates, *inherited, curated.decisions),
     )
-    return _use_stored_embeddings(recipe, curated, phase, kept)
+    phase = _use_stored_embeddings(recipe, curated, phase, kept, probe)
+    if not needs_images:
+        return phase
+
+    # The probe decides what the models see, also if they only call it for some rows.
+    with_probe = (probe, *phase.operators)
+    needs_all_pixels = any("image" in operator.reads for operator in phase.operators)
+    operators = with_probe if needs_all_pixels else phase.operators
+    return replace(phase, operators=operators, spec={"operators": with_probe})
 
 
 def _find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:
@@ -131,7 +144,7 @@ def _scores_in(recipe: ImageRecipe, conditions: Sequence[str]) -> list[str]:
 
 
 def _use_stored_embeddings(
-    recipe: ImageRecipe, curated: Curated, phase: Phase, kept: KeptInput
+    recipe: ImageRecipe, curated: Curated, phase: Phase, kept: KeptInput, probe: Probe
 ) -> Phase:
     """Let the caption phase read its encoder's features, if a score group has stored them."""
     stored_columns = {name for group in recipe.scores for name in recipe.stored_features(group)}
@@ -142,7 +155,7 @@ def _use_stored_embeddings(
 
     embeddings = score_columns(recipe, curated, [EMBEDDING])
     operators = tuple(
-        MissingFeatures(encoder) if operator == encoder else operator
+        MissingFeatures(encoder, probe) if operator == encoder else operator
         for operator in phase.operators
     )
     return replace(

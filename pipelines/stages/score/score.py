@@ -84,7 +84,17 @@ def score(
         scores = select_tables(scores_by_source[part.source.name], is_read_by_rules)
         groups = screens[part.source.name] + scores
         parts.append(ScoredPart(part, groups, overrides=overrides))
-    return Scored(samples=samples, groups=scores_by_source, parts=tuple(parts), overrides=overrides)
+    if _hashing_group(recipe):
+        hashed = tuple(tables[0] for tables in scores_by_source.values())
+    else:
+        hashed = tuple(tables[-1] for tables in screens.values())
+    return Scored(
+        samples=samples,
+        groups=scores_by_source,
+        parts=tuple(parts),
+        overrides=overrides,
+        contents=hashed,
+    )
 
 
 def _screen_source(

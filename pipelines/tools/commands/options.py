@@ -110,7 +110,7 @@ def run_confirmed(command: Callable[[bool], T], yes: bool) -> T:
             ) from None
         answer = input(f"{error.problem}. Continue? [y/N] ")
         if answer.strip().lower() not in ("y", "yes"):
-            raise ConfigError("stopped: nothing was changed") from None
+            raise ConfigError("stopped: nothing was lost") from None
         return command(True)
 
 

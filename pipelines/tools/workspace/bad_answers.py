@@ -15,27 +15,32 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
+from nextscale.operators.operator import asks_model
+from nextscale.operators.vlm.answerer import find_histories
 from nextscale.operators.vlm.answers import failure
+from nextscale.operators.vlm.caption_style import GIVEN
 from nextscale.operators.vlm.cleaning import clean_description
-from nextscale.operators.vlm.stored_answers import StoredAnswers
-from nextscale.pipelines.engine.job import make_job
+from nextscale.operators.vlm.stored_answers import select_answers
+from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING
+from nextscale.pipelines.engine.questions import list_questions
 from nextscale.pipelines.engine.row_inputs import read_row_inputs, write_row_inputs
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.engine.workers import split_batches
 
 BAD_ANSWER = failure("bad_answer", "an answer has failed a check, and is requested again")
 _TEXT_LISTS = ("variants", "transitions")  # These columns list the further texts of a sample.
+PARTS_PER_TASK = 64  # Each task reads the indexes of the store.
 
 
 def discard_bad_answers(storage: Storage, phase: PhaseSpec, record: TableRecord) -> None:
-    """Mark the rows of a table of captions that have a bad answer, and delete these answers.
+    """Mark the rows of a table of captions that have a bad answer, and discard these answers.
 
     The caller must hold the table's lease. After an interruption, any run asks for these rows.
     """
-    job = make_job(storage, phase)
     # Outdated parts count too, because their unchanged rows would be reused.
-    tasks = [(record.table, part, job.answers_of(part.origin)) for part in record.parts]
+    tasks = [(storage, record.table, part) for part in record.parts]
     marked = {part.origin: part for part in parallel_map(_mark_part, tasks) if part}
     if not marked:
         return
@@ -44,52 +49,71 @@ def discard_bad_answers(storage: Storage, phase: PhaseSpec, record: TableRecord)
     metadata = record.metadata | {HAS_PENDING: True}
     save_record(storage, replace(record, parts=parts, fingerprint="", metadata=metadata))
 
-    tasks = [task for task in tasks if task[1].origin in marked]
-    # Several parts may share their other folders, so only one process changes those.
-    for shared in parallel_map(_delete_own_answers, tasks):
-        for answers, ids in shared:
-            answers.remove(ids)
-
-
-def _find_bad_answers(table: str, part: Part, answers: StoredAnswers) -> dict[str, pa.Table]:
-    """Return, by their folder, the stored answers whose text fails a check in a part."""
-    rows = answers.storage.read_table(f"{table}/{part.file}")
-    columns = [name for name in _TEXT_LISTS if name in rows.column_names]
-    rows = rows.select(["sample_id", "text", "checks", *columns])
-    bad = {(row["sample_id"], text) for row in rows.to_pylist() for text in _bad_texts(row)}
-    found = {}
-    for folder in (answers.folder, *answers.other_folders) if bad else ():
-        _, stored = StoredAnswers(answers.storage, folder).read()
-        pairs = zip(stored["sample_id"].to_pylist(), stored["text"].to_pylist(), strict=True)
-        is_bad = pa.array(
-            [(id_, clean_description(text)) in bad for id_, text in pairs], pa.bool_()
-        )
-        if pc.any(is_bad).as_py():
-            found[folder] = stored.filter(is_bad).select(["id", "sample_id"])
-    return found
-
-
-def _bad_texts(row: Mapping[str, Any]) -> Iterator[str]:
-    for item in (row, *(item for name in _TEXT_LISTS for item in row.get(name) or ())):
-        if item["checks"]:
-            yield item["text"]
+    job = Job(storage, phase, record)
+    numbers = [
+        number
+        for number in range(phase.num_parts)
+        if any(record.parts[old].origin in marked for old in job.old_parts(number))
+    ]
+    starts = range(0, len(numbers), PARTS_PER_TASK)
+    groups = (numbers[start : start + PARTS_PER_TASK] for start in starts)
+    list(parallel_map(_discard_in_parts, ((job, group) for group in groups)))
 
 
 def has_bad_answers(storage: Storage, phase: PhaseSpec) -> bool:
-    """Return whether any stored answer of a table of captions fails a check."""
-    job = make_job(storage, phase)
-    parts = job.previous.parts if job.previous else ()
-    return any(_find_bad_answers(phase.table, part, job.answers_of(part.origin)) for part in parts)
+    """Return whether any generated text in a table of captions fails a check."""
+    record = make_job(storage, phase).previous
+    return any(_read_bad_texts(storage, path) for path in (record.paths() if record else ()))
 
 
-def _mark_part(table: str, part: Part, answers: StoredAnswers) -> Part | None:
+def _read_bad_texts(storage: Storage, path: str) -> dict[str, set[str]]:
+    """Return the generated texts that fail a check in a part, by the id of their sample."""
+    rows = storage.read_table(path)
+    columns = [name for name in _TEXT_LISTS if name in rows.column_names]
+    rows = rows.select(["sample_id", "text", "style", "model", "checks", *columns])
+    texts = {row["sample_id"]: set(_bad_texts(row)) for row in rows.to_pylist()}
+    return {sample_id: bad for sample_id, bad in texts.items() if bad}
+
+
+def _bad_texts(row: Mapping[str, Any]) -> Iterator[str]:
+    items = [item for name in _TEXT_LISTS for item in row.get(name) or ()]
+    # The checks of a clip include those of its transitions, and its bad caption is in `variants`.
+    if row["model"] and "transitions" not in row:
+        items.append(row)
+    for item in items:
+        if item["checks"] and item.get("style") != GIVEN:
+            yield item["text"]
+
+
+def _discard_in_parts(job: Job, numbers: list[int]) -> None:
+    """Discard the stored answers from which some parts of the phase have their bad texts."""
+    assert job.previous is not None
+    [index] = [index for index, operator in enumerate(job.phase.operators) if asks_model(operator)]
+    stored = job.open_answers()
+    for number in numbers:
+        bad_texts: dict[str | None, set[str]] = {}
+        for old in job.old_parts(number):
+            bad_texts.update(_read_bad_texts(job.storage, job.previous.path(old)).items())
+        rows = job.phase.input.rows(job.storage, number)
+        rows = rows.filter(pc.is_in(rows["sample_id"], pa.array(list(bad_texts), pa.string())))
+
+        bad_keys = set()
+        for batch in split_batches(rows, job.phase.pool.batch_rows) if len(rows) else ():
+            asked = list_questions(job, index, job.phase.input.load(job.storage, batch))
+            answers = select_answers(find_histories(stored, asked))
+            for question, sample_id in asked:
+                answer = answers.get(question.key)
+                if answer and clean_description(answer.text) in bad_texts[sample_id]:
+                    bad_keys.add(question.key)
+        stored.discard(bad_keys)
+
+
+def _mark_part(storage: Storage, table: str, part: Part) -> Part | None:
     """Write a part again with the error `BAD_ANSWER`. Returns None if no row needs it."""
-    found = _find_bad_answers(table, part, answers)
-    if not found:
+    ids = pa.array(list(_read_bad_texts(storage, f"{table}/{part.file}")), pa.string())
+    if not len(ids):
         return None
-    storage = answers.storage
     rows = storage.read_table(f"{table}/{part.file}")
-    ids = pa.concat_tables(found.values())["sample_id"].combine_chunks()
     errors = pc.if_else(
         pc.is_in(rows["sample_id"], ids), pa.scalar(BAD_ANSWER, ERROR_TYPE), rows["error"]
     )
@@ -104,13 +128,3 @@ def _mark_part(table: str, part: Part, answers: StoredAnswers) -> Part | None:
     counts = {"version": version, "num_failed": str(num_failed)}
     write_row_inputs(storage, f"{table}/{file}", inputs, counts)
     return replace(part, file=file, num_failed=num_failed, version=version)
-
-
-def _delete_own_answers(
-    table: str, part: Part, answers: StoredAnswers
-) -> list[tuple[StoredAnswers, pa.ChunkedArray]]:
-    """Delete a part's bad answers in its own folder, and return the ids of those elsewhere."""
-    found = _find_bad_answers(table, part, answers)
-    if answers.folder in found:
-        answers.remove(found.pop(answers.folder)["id"])
-    return [(StoredAnswers(answers.storage, folder), rows["id"]) for folder, rows in found.items()]

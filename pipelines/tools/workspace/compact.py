@@ -10,10 +10,11 @@ from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, run
+from nextscale.pipelines.run import check, open_session, run
 from nextscale.pipelines.sources.index import compact
 from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.summary.result import RunResult
+from nextscale.pipelines.upgrade import upgrade_workspace
 
 
 def compact_dataset(
@@ -42,17 +43,22 @@ def compact_dataset(
     else:
         last_step = "pack"
 
-    # The run would check this, too, but only after the parts have changed.
     try:
+        # The run would check this, too, but only after the parts have changed.
         protect_results(recipe.storage, check(recipe).outdated)
+        with open_session([recipe], ray_address, num_cpus):
+            upgrade_workspace(recipe.storage)
+            _compact_sources(recipe)
+            return run(recipe, last_step, name=name)
     except ConfirmationError as error:
         raise ConfigError(
             f"{error.problem}. Run `nextscale run --until {last_step}` first"
         ) from None
 
-    # Only the tables that index a source are merged here. `run` then updates the later tables.
+
+def _compact_sources(recipe: Recipe) -> None:
+    """Merge the parts of the tables that index a source. A run then updates the later tables."""
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
             for kind in (recipe.index_kind(source), Tables.ARCHIVES):
                 compact(recipe.storage, source, kind.of(source.name))
-    return run(recipe, last_step, ray_address=ray_address, num_cpus=num_cpus, name=name)

@@ -5,12 +5,12 @@ import duckdb
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_files import list_readable
 from nextscale.infra.tables.former_samples import FORMER, KINDS, select_former, write_former_rows
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import own_parquet_files, parquet_files
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import group_by_schema
-from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.tools.workspace.forget.stored import select_copied_ids
 
 _DOCUMENT_KINDS = frozenset({Tables.DOCUMENTS, Tables.FEATURES, Tables.TOKENS, Tables.PACKS})
@@ -56,8 +56,9 @@ def _collect_unused_ids(
         con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")
 
     other_tables = catalog.table_paths(storage, set(Tables) - _DOCUMENT_KINDS)
-    for folder in (*other_tables, ANSWERS):
-        paths = sorted(set(parquet_files(storage, folder, "sample_id")).difference(former))
+    groups = [parquet_files(storage, table, "sample_id") for table in other_tables]
+    for group in (*groups, list_readable(storage, ["sample_id"])):
+        paths = sorted(set(group).difference(former))
         if paths:
             ids = f"SELECT sample_id FROM {scan_files(storage, paths)}"
             con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")

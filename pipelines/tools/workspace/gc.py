@@ -15,7 +15,6 @@ from nextscale.infra.tables.versions import (
     KEEP_DAYS,
     load_keep_days,
     remove_files,
-    unused_answers,
     unused_files,
     unused_media,
     unused_summaries,
@@ -25,6 +24,7 @@ from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.tools.workspace.former_rows import remove_former_rows
+from nextscale.pipelines.upgrade import upgrade_workspace
 
 MEGABYTE = 1e6
 
@@ -50,6 +50,7 @@ def collect_garbage(
     days = keep_days(storage, place) if days is None else days
     if dry_run:
         return list(_collect(storage, days, release, is_dry_run=True))
+    upgrade_workspace(storage)
     with leases.lock_workspace(storage):
         return list(_collect(storage, days, release, is_dry_run=False))
 
@@ -89,7 +90,6 @@ def _collect(
 
     unused = {table: list(unused_files(storage, table, days, now_s, released)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
-    unused["responses"] = list(unused_answers(storage, tables, days, now_s))
     unused["summaries"] = list(unused_summaries(storage))
 
     total_bytes = 0

@@ -22,7 +22,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import hold
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, asks_model
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -136,8 +136,9 @@ def _without_early_stop(operator: Operator) -> Operator:
 def _may_ask_again(table: Table, choice: Retry) -> TypeGuard[Phase]:
     """Return whether a table has texts of a model, and ``choice`` selects their bad answers."""
     is_chosen = choice.mask(pa.chunked_array([[BAD_ANSWER]], ERROR_TYPE))[0].as_py()
-    is_captions = isinstance(table, Phase) and Tables.CAPTIONS.includes(table.table)
-    return bool(is_chosen and is_captions)
+    if not isinstance(table, Phase) or not Tables.CAPTIONS.includes(table.table):
+        return False
+    return bool(is_chosen and any(map(asks_model, table.operators)))
 
 
 def check_choice(recipe: Recipe, choice: Retry) -> None:

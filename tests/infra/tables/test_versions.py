@@ -13,7 +13,6 @@ from nextscale.infra.tables.versions import (
     remove_expired,
     remove_unused,
     save_keep_days,
-    unused_answers,
     unused_files,
 )
 from nextscale.pipelines.tools.commands.cli import main
@@ -94,28 +93,6 @@ def test_new_files_of_a_run_in_progress_are_kept(tmp_path: Path) -> None:
     assert [file.path for file in unused_files(storage, "samples/s", 7, time.time())] == [
         "samples/s/old-00000-0123456789ab.pq"
     ]
-
-
-def test_cached_answers_are_kept_as_long_as_their_part_is_used(tmp_path: Path) -> None:
-    storage = Storage(str(tmp_path))
-    for origin in ("s/00000", "s/00001", "old/00000"):
-        storage.write(
-            f"responses/scores/s/judge/{origin}/all-0123456789abcdef0123456789abcdef.parquet",
-            b"12345",
-        )
-
-    # The table has parts for the origins s/00000 and s/00001, but not for old/00000.
-    parts = tuple(
-        Part("a-00000-0123456789ab.pq", 1, origin=f"s/0000{number}") for number in range(2)
-    )
-    records.save_record(storage, TableRecord("scores/s/judge", "", "", "sample_id", parts))
-    tables = ["scores/s/judge"]
-    now_s = time.time()
-    # With a retention period of 7 days, the unused answers expire between day 6 and day 8.
-    assert not list(unused_answers(storage, tables, 7, now_s + 6 * DAY_S))
-    later_s = now_s + 8 * DAY_S
-    unused = "responses/scores/s/judge/old/00000/all-0123456789abcdef0123456789abcdef.parquet"
-    assert [file.path for file in unused_answers(storage, tables, 7, later_s)] == [unused]
 
 
 def test_a_folder_of_packs_is_kept_as_a_whole_if_its_index_is_used(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from nextscale.infra.tables.records import canonical
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.operators.vlm.prompt import PROMPTS
-from nextscale.operators.vlm.request import SHORT_SIDE
+from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers, use_answers
 
 FAILED = {"stage": "probe", "type": "truncated", "message": "earlier"}
@@ -464,7 +464,7 @@ def test_a_transient_failure_of_a_better_style_fails_the_row(
     chat_server: Any, tmp_path: Path
 ) -> None:
     """A retry can then fetch the better caption."""
-    stored = StoredAnswers(Storage(str(tmp_path)), "responses")
+    stored = StoredAnswers(Storage(str(tmp_path)))
     caption = endpoint(chat_server, styles=STYLES[:2], per_image=2, max_retries=0)
     batch = styled(12, [None] * 12, ['{"title": "A"}'] * 12)
     replies = {"Say it in one line.": "A room full of noise.", "Use A.": "A wall of coloured dots."}
@@ -534,7 +534,7 @@ def test_a_rerun_reports_the_latency_of_the_stored_answer(chat_server: Any, tmp_
     chat_server.replies = [None]
     batch = rows([noise(i) for i in range(3)])
     caption = endpoint(chat_server, max_retries=0)
-    with use_answers(StoredAnswers(Storage(str(tmp_path)), "responses")):
+    with use_answers(StoredAnswers(Storage(str(tmp_path)))):
         first, second, third = (caption(batch) for _ in range(3))
     assert error_types(first).count("timeout") == 1
     assert first["latency_s"].null_count == 1
@@ -578,26 +578,21 @@ def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: Store
     assert {question.text for *_, question in questions} == {"Say it in one line.", "Use A."}
 
     # Row 0 has both answers, row 1 has one, and row 2 has none.
-    answers = {
-        # Each answer has 3 tokens and a latency of 0.25 s.
-        (batch["sample_id"][row].as_py(), question.key): Answer(
-            f"{question.text} Yes.", 3, None, None, 0.25
-        )
-        for row, question in questions
-        if row == 0 or (row == 1 and question.text == "Use A.")
-    }
-    stored.add(answers)
+    for row, question in questions:
+        if row == 0 or (row == 1 and question.text == "Use A."):
+            # Each answer has 3 tokens and a latency of 0.25 s.
+            stored.add(question.key, Answer(f"{question.text} Yes.", 3, None, None, 0.25), None)
     result = caption(batch)
     assert error_types(result) == [None, None, "not_answered"]
     assert result["style"].to_pylist()[1:] == ["world", None]
     assert result["engine"].to_pylist() == ["vllm", "vllm", None]
     assert result["latency_s"].to_pylist() == [0.25, 0.25, None]
 
-    # A row does not use the answers of other rows.
+    # Another sample with the same image has the same answers.
     other = batch[:1].set_column(0, "sample_id", pa.array(["other"]))
     assert batch.column_names[0] == "sample_id"
     twins = pa.concat_tables([batch[:1], other])
-    assert error_types(caption(twins)) == [None, "not_answered"]
+    assert error_types(caption(twins)) == [None, None]
 
     # The key depends on settings that change answers, but not on those that change speed.
     keys = {question.key for _, question in questions}

@@ -136,7 +136,7 @@ def test_a_rubric_can_ask_for_a_text_and_show_several_input_images(
     assert rated["subject_instruction"].to_pylist() == ["Show it at night.", None, None]
     assert [error and error["type"] for error in rated["error"].to_pylist()][:2] == [
         None,
-        "no_image",
+        "unknown_format",
     ]
 
     # The only request shows the two inputs and the output.

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.operators.vlm.request import SHORT_SIDE, Question
+from nextscale.operators.vlm.request import Question
+from nextscale.operators.vlm.shown import SHORT_SIDE, Shown, View
 
 ASKED = {"model": "seer", "max_tokens": 200, "temperature": 0.0, "seed": 0}
 
@@ -23,11 +24,24 @@ def sent(part: dict[str, Any]) -> Image.Image:
     return Image.open(io.BytesIO(base64.b64decode(data)))
 
 
-def test_the_key_is_stable() -> None:
-    """A change of this key would invalidate all stored answers."""
+def test_the_keys_are_stable() -> None:
+    """A change of these keys would lose all stored answers, unless an upgrade converts them."""
     black = np.zeros((2, 3, 3), np.uint8)
-    question = Question("Describe it.", (black,), ASKED)
-    assert question.key == "ddcee726eaa3a70060c419ced8170657"
+    shown = Shown([View("a" * 64, 512, "64x48+0+8", 1.5)], lambda: [black])
+    question = Question("Describe it.", shown, ASKED)
+    assert question.key.subject == "3c3530f7db75eae0d3ce3ead86e8953e"
+    assert question.key.question == "114ee1b2421b47f011a8dfe5bb926033"
+    assert question.pixel_keys([200]) == ["ddcee726eaa3a70060c419ced8170657"]
+
+
+def test_the_key_of_a_file_needs_no_pixels() -> None:
+    def key(*view: Any, **settings: Any) -> Any:
+        shown = Shown([View(*view)], lambda: pytest.fail("the image was decoded"))
+        return Question("What?", shown, ASKED | settings).key
+
+    assert key("a", 512) == key("a", 512, temperature=0)
+    others = [key("b", 512), key("a", 256), key("a", 512, "8x8+0+0"), key("a", 512, "", 0.0)]
+    assert len({other.question for other in (key("a", 512), *others)}) == 5
 
 
 def test_labels_and_images_alternate_before_the_text() -> None:

@@ -19,7 +19,7 @@ from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.prompt import read_prompt
-from nextscale.operators.vlm.request import SHORT_SIDE
+from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.operators.vlm.transitions import Transitions
 from nextscale.tests.chat_server import chat_server as serve_chat

@@ -1,6 +1,7 @@
 """The trial of a server names each mistake in one line, and accepts working servers."""
 
 import json
+from contextlib import nullcontext
 
 import pytest
 
@@ -113,3 +114,23 @@ def test_a_proxy_is_skipped_for_this_machine_and_named_for_others(monkeypatch):
         assert "secret" not in str(raised.value)
         with pytest.raises(ConfigError, match=r"add gpu-7\.invalid to no_proxy"):
             describe_server(remote)
+
+
+@pytest.mark.parametrize(
+    ("model", "answered_by", "answers_as", "is_refused"),
+    [
+        ("large-8b", "tiny-256m", None, True),
+        ("large-8b", "tiny-256m", "tiny-256m", False),
+        ("lab/Large-8B", "/models/large-8b-q4.gguf", None, False),
+        (MODEL, "tiny-256m", None, False),  # The server lists this alias.
+    ],
+)
+def test_a_server_that_answers_as_another_model_is_refused(
+    model, answered_by, answers_as, is_refused
+):
+    def respond(request):
+        return 200, json.dumps(json.loads(answer_trial(request)) | {"model": answered_by}).encode()
+
+    refusal = pytest.raises(ConfigError, match="answers as `tiny-256m`, but `model` is `large-8b`")
+    with refusal if is_refused else nullcontext():
+        try_with(respond, model=model, answers_as=answers_as)

@@ -22,7 +22,6 @@ from nextscale.pipelines.tools.commands.cli import main
 
 ENDPOINT = {"base_url": "http://localhost:1/v1", "model": "m"}
 CAPTIONS = ENDPOINT | {"engine": "openai"}
-JUDGE = ENDPOINT | {"use": "judge", "prompt": "judge_caption.txt"}
 
 
 @pytest.fixture
@@ -56,70 +55,19 @@ def problem(recipe):
     return ""
 
 
-def test_repeating_many_caption_requests_needs_confirmation(recipe):
-    def with_captions(**changes):
-        return recipe(captions={"operator": CAPTIONS | changes})
-
-    assert not problem(with_captions())  # Nothing is stored yet.
-    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
-    store(with_captions(), "captions/photos")
-    # Another URL keeps the answers, but another token limit invalidates them.
-    assert not problem(with_captions(base_url="http://other:1/v1"))
-    assert "would repeat 5,000 answers of a model" in problem(with_captions(max_tokens=99))
-    # Up to 100 requests (`MAX_REQUESTS`) are repeated without confirmation.
-    store(with_captions(), "captions/photos", 50)
-    assert not problem(with_captions(max_tokens=99))
-    store(recipe(), "captions/photos")  # Given captions cost nothing.
-    assert not problem(with_captions())
-
-
-def test_another_key_column_repeats_all_answers(recipe, tmp_path_factory):
-    table = tmp_path_factory.mktemp("source") / "rows.csv"
-    table.write_text("id,image\n1,a.png\n")
-
-    def with_source(**options):
-        source = {"name": "a", "kind": "csv", "path": str(table)} | options
-        return recipe(sources=[source], captions={"operator": CAPTIONS})
-
-    index_sources(Run(with_source()))
-
-    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
-    store(with_source(), "captions/photos")
-    assert not problem(with_source())
-    assert "5,000 answers" in problem(with_source(key_column="id"))
-
-
-def test_changing_the_judges_model_needs_confirmation(recipe):
-    def with_scores(*operators):
-        return recipe(scores=[{"name": "g", "operators": operators}])
-
-    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
-    store(with_scores(JUDGE), "scores/a/g")
-    assert not problem(with_scores(JUDGE, "clarity"))  # The judge's answers are cached.
-    assert "5,000 answers" in problem(with_scores(JUDGE | {"model": "other"}))
-
-
-@pytest.mark.parametrize(
-    ("section", "operator", "change", "loss"),
-    [
-        ("generate", ENDPOINT, {"model": "other"}, "5,000 answers"),
-        ("downloads", {}, {"robots": False}, "the downloads of 5,000 samples"),
-    ],
-)
-def test_generating_or_downloading_images_again_needs_confirmation(
-    recipe, tmp_path, section, operator, change, loss
-):
+def test_downloading_images_again_needs_confirmation(recipe, tmp_path):
     (tmp_path / "source").mkdir()
     pq.write_table(
         pa.table({"url": ["https://a.b/c"], "caption": ["d"]}), tmp_path / "source/0.parquet"
     )
     sources = [{"name": "a", "kind": "parquet", "path": str(tmp_path / "source")}]
-    original = recipe(sources=sources, **{section: {"operator": operator}})
+    original = recipe(sources=sources, downloads={})
 
     # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     store(original, "samples/a")
     assert not problem(original)
-    assert loss in problem(recipe(sources=sources, **{section: {"operator": operator | change}}))
+    changed = recipe(sources=sources, downloads={"operator": {"robots": False}})
+    assert "the downloads of 5,000 samples" in problem(changed)
 
 
 def test_an_upgrade_that_discards_much_gpu_time_needs_confirmation(recipe, monkeypatch):
@@ -148,7 +96,7 @@ def test_new_document_settings_need_confirmation_if_tokens_were_expensive(recipe
 
 @pytest.mark.parametrize(
     ("answer", "status", "message"),
-    [(None, 2, "Add --yes"), ("", 2, "nothing was changed"), ("y", 0, "")],
+    [(None, 2, "Add --yes"), ("", 2, "nothing was lost"), ("y", 0, "")],
 )
 def test_the_command_line_asks_before_it_repeats_expensive_work(
     recipe, monkeypatch, capsys, answer, status, message
@@ -168,17 +116,25 @@ def test_the_command_line_asks_before_it_repeats_expensive_work(
     assert message in capsys.readouterr().err
 
 
-def test_selecting_other_frames_needs_confirmation_if_a_model_described_them(tmp_path):
-    (tmp_path / "clips").mkdir()
-    (tmp_path / "clips/a.mp4").write_bytes(b"only listed")
+def test_a_question_about_gpu_time_also_names_the_answers_that_it_confirms(
+    recipe, tmp_path_factory
+):
+    table = tmp_path_factory.mktemp("source") / "rows.csv"
+    table.write_text("id,image\n1,a.png\n")
 
-    def clips(**frames):
-        source = {"name": "a", "kind": "folder", "path": str(tmp_path / "clips")}
-        tree = {"media": "video", "dataset": "d", "workspace": f"{tmp_path}/w", "sources": [source]}
-        return build_recipe(tree | {"frames": frames, "transitions": {"operator": CAPTIONS}})
+    def with_source(**options):
+        source = {"name": "a", "kind": "csv", "path": str(table)} | options
+        return recipe(sources=[source], captions={"operator": CAPTIONS})
 
-    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
-    for table in ("frames/d-256", "captions/d"):
-        store(clips(), table)
-    assert not problem(clips())
-    assert "5,000 answers of a model" in problem(clips(every_s=1))
+    index_sources(Run(with_source()))
+    store(with_source(), "scores/a/g", gpu_s=3600)
+    store(with_source(), "captions/photos")
+    assert not problem(with_source())
+    message = problem(with_source(key_column="id"))
+    assert "1:00:00 hours of GPU time and perhaps the answers of a model for up to 5,000" in message
+
+
+def test_the_gpu_time_of_stored_answers_is_not_repeated(recipe):
+    operator = {"engine": "vllm", "model": "m"}
+    store(recipe(captions={"operator": operator}), "captions/photos", gpu_s=3600)
+    assert not problem(recipe(captions={"operator": operator | {"language": "en"}}))

@@ -11,7 +11,6 @@ import threading
 from collections import Counter
 
 import numpy as np
-import pyarrow.parquet as pq
 import pytest
 import ray
 import yaml
@@ -23,6 +22,7 @@ from nextscale.operators.vlm import trial
 from nextscale.pipelines.engine import ask_worker
 from nextscale.pipelines.recipes.built_in import PAPER_IMAGES
 from nextscale.pipelines.tools.commands.cli import main
+from tests.answers import read_answers
 from tests.chat_server import answer_trial, chat_server, completion, width_of_image
 from tests.clusters.servers import wait_until
 from tests.simulated_server import SimulatedServer
@@ -216,8 +216,7 @@ def test_texts_that_fit_no_image_stop_the_run_at_the_hundredth(tmp_path, model, 
     with pytest.raises(UnusableAnswersError, match="`mismatch`, such as 'A cat chases"):
         nextscale.open(recipe).curate()
     assert model.answered.total() < 100
-    stored = list(tmp_path.glob("workspace/responses/**/*.parquet"))
-    assert not any(len(pq.read_table(path)) for path in stored)
+    assert not read_answers(tmp_path / "workspace")
 
 
 def test_a_higher_limit_only_repeats_truncated_answers(tmp_path, model, server, caplog):
@@ -242,7 +241,7 @@ def test_a_higher_limit_only_repeats_truncated_answers(tmp_path, model, server, 
     nextscale.open(recipe, {"captions.operator.max_tokens": 900}).curate()
     assert model.answered == {0: 1, 1: 1, 2: 1}
     assert texts_of(recipe) == all_described(101)
-    with pytest.raises(ConfigError, match="repeat 101 answers"):
+    with pytest.raises(ConfigError, match="pay again for 101 answers"):
         nextscale.open(recipe, {"captions.operator.max_tokens": 5}).curate()
 
 
@@ -320,7 +319,7 @@ def test_a_killed_run_keeps_the_answers_that_it_has_saved(tmp_path, model, serve
     recipe = write_recipe(tmp_path, server.url, 30, part_rows=30, concurrency=1)
     with subprocess.Popen([sys.executable, "-m", "nextscale", "curate", recipe]) as run:
         wait_until(lambda: server.counts["hang"])
-        wait_until(lambda: list(tmp_path.glob("workspace/responses/**/*.parquet")))
+        wait_until(lambda: list(tmp_path.glob("workspace/answers/*.parquet")))
         run.kill()
 
     server.draw_fault = lambda _: None

@@ -26,13 +26,14 @@ from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import padded_fraction
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.request import RequestParameters
-from nextscale.operators.vlm.stored_answers import copy_answers
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.one_pass import choose_followers
+from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.session import lazy_session, start_ray
@@ -54,6 +55,7 @@ from nextscale.pipelines.tools.workspace.estimate.sample import (
     bootstrap_counts,
     sample_sources,
 )
+from nextscale.pipelines.upgrade import upgrade_workspace
 
 logger = logging.getLogger(__name__)
 
@@ -133,9 +135,11 @@ def estimate_recipe(
     recipe.check_sampling()
     plan = check(recipe)
     ray_session = lazy_session(ray_address, num_cpus, recipe.secrets, recipe.modules)
-    with leases.use_workspace(recipe.storage), ray_session:
-        require_pools(recipe, plan.outdated)
-        phases, notes = estimate(recipe, rows, seed)
+    with ray_session:
+        upgrade_workspace(recipe.storage)
+        with leases.use_workspace(recipe.storage):
+            require_pools(recipe, plan.outdated)
+            phases, notes = estimate(recipe, rows, seed)
 
     if is_slow:
         cores = num_cpus or os.cpu_count() or 1
@@ -186,14 +190,11 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         recipe, workspace=recipe.storage.path(workspace), decide=decide, overrides=None
     )
 
-    # The temporary workspace needs the VLM answers of earlier estimates, and the takedown list.
-    num_answer_files = copy_answers(recipe.storage, sample_recipe.storage, only_estimates=True)
+    had_answers = bool(recipe.storage.names(ANSWERS))
     forgotten.copy_list(recipe.storage, sample_recipe.storage)
     try:
-        phases = _run_sample(sample_recipe, sample)
+        phases = _run_sample(sample_recipe, sample, answers_in=recipe.storage)
     finally:
-        # Keep the models' answers, so that the real run does not pay for them again.
-        copy_answers(sample_recipe.storage, recipe.storage)
         recipe.storage.remove(workspace)
 
     notes = [
@@ -212,10 +213,8 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     needs_all_rows = recipe.duplicates or any(rule.top for rule in recipe.decide.rules)
     if sample.fraction < 1 and needs_all_rows:
         notes.append("quantiles and duplicates were computed within the sample")
-    if num_answer_files > 0:
-        notes.append(
-            "the times do not include answers of models that an earlier estimate has stored"
-        )
+    if had_answers:
+        notes.append("times and prices do not subtract the answers that the workspace has stored")
     return phases, notes
 
 
@@ -247,8 +246,11 @@ def _scale_limit(limit: int | None, fraction: float) -> int | None:
     return max(1, round(limit * fraction))
 
 
-def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
-    """Run the sample through all phases, and extrapolate the costs and the output of each."""
+def _run_sample(recipe: Recipe, sample: Sample, answers_in: Storage) -> list[PhaseEstimate]:
+    """Run the sample through all phases, and extrapolate the costs and the output of each.
+
+    Models' answers are shared with the workspace ``answers_in``, so that none is paid twice.
+    """
     phases: list[PhaseEstimate] = []
     # Each weight says how many source rows a sampled row represents. Like all estimates here, their
     # sum is an array: the point estimate, followed by its bootstrap replicates.
@@ -269,6 +271,8 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
 
     def run(storage: Storage, phase: Table) -> TableRecord:
         """Compute a table for the sample, and record its estimate."""
+        if isinstance(phase, Phase):
+            phase = replace(phase, answers_in=answers_in)
         kind, name, _ = parse_table(phase.table)
         is_index = any(
             (kind, name) == (recipe.index_kind(each), each.name) for each in recipe.sources

@@ -12,18 +12,16 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sql import catalog, texts
 from nextscale.infra.sql.queries import quote, scan_files
+from nextscale.infra.tables.answer_files import ANSWERS, list_readable
 from nextscale.infra.tables.former_samples import POSITIONS
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import Files
-from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.tools.workspace.forget.stored import Stored, list_files, select_copied_ids
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 _COPY_KINDS = frozenset({Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS})
-_ANSWERS = f"{ANSWERS}/{Tables.CAPTIONS}"
 
 
 class Matches(NamedTuple):
@@ -58,7 +56,7 @@ def _match(stored: Stored, condition: str) -> Matches:
     all_files = [*stored.current, *stored.earlier]
     if "caption" in names:  # A stopped run may have left texts that no finished table has.
         all_files += list_files(stored.storage, Tables.UNJOINED)
-        answers = own_parquet_files(stored.storage, _ANSWERS)
+        answers = list_readable(stored.storage, ["sample_id", "kind", "text"])
         all_files += [Files(answers, ())] if answers else []
     all_rows = _join_values(stored, names, all_samples, all_files)
 

@@ -23,12 +23,12 @@ from nextscale.infra.sql.catalog_file import write_catalog
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.answer_files import ANSWERS, AnswerFile
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
-from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER
-from nextscale.pipelines.engine.id_search import Rows, drop_rows
+from nextscale.pipelines.engine.id_search import Rows
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -46,6 +46,7 @@ from nextscale.pipelines.tools.pages.html import is_own_page
 from nextscale.pipelines.tools.reports.search import index
 from nextscale.pipelines.tools.workspace.forget.condition import METADATA
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
+from nextscale.pipelines.tools.workspace.forget.purge_answers import affected_answers, purge_answers
 from nextscale.pipelines.tools.workspace.forget.purge_downloads import (
     Ranges,
     affected_downloads,
@@ -58,7 +59,6 @@ from nextscale.pipelines.tools.workspace.forget.purge_exports import (
 )
 from nextscale.pipelines.tools.workspace.forget.purge_tables import (
     affected_files,
-    id_columns,
     purge_table,
 )
 from nextscale.pipelines.tools.workspace.forget.purge_traces import (
@@ -67,6 +67,7 @@ from nextscale.pipelines.tools.workspace.forget.purge_traces import (
 )
 from nextscale.pipelines.tools.workspace.forget.purge_versions import purge_request, purge_versions
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pending, select_samples
+from nextscale.pipelines.upgrade import upgrade_workspace
 
 MAX_NAMES = 5  # A confirmation prompt lists this many samples, and `--dry-run` lists all.
 NOT_REACHED = (
@@ -100,7 +101,7 @@ class Places:
     """The files that a takedown must change or delete. Finished packs are found separately."""
 
     rows: dict[str, dict[str, Rows]]  # The affected row numbers, by table and then by file.
-    answers: dict[str, Rows]  # The affected row numbers in each file of stored model answers.
+    answers: dict[AnswerFile, Rows]  # The affected row numbers in each file of paid results.
     downloads: dict[str, Ranges]  # The byte ranges to keep in each affected file of downloads.
     exports: list[ExportPurge]
     others: dict[str, str]  # The files to delete entirely, in order, each with a description.
@@ -139,12 +140,15 @@ def forget_samples(
     storage = recipe.storage
     open_workspace(storage.root)  # Otherwise, the lock would create a mistyped workspace.
     lock = nullcontext() if request.dry_run else leases.lock_workspace(storage)
-    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s), lock:
-        names = _read_names(request.ids) if request.ids else []
-        interrupted = load_pending(storage)
-        if interrupted is None:
-            return _carry_out(recipe, _select(recipe, request, names), request)
-        return _resume(recipe, interrupted, request, names)
+    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
+        if not request.dry_run:
+            upgrade_workspace(storage)
+        with lock:
+            names = _read_names(request.ids) if request.ids else []
+            interrupted = load_pending(storage)
+            if interrupted is None:
+                return _carry_out(recipe, _select(recipe, request, names), request)
+            return _resume(recipe, interrupted, request, names)
 
 
 def _resume(recipe: Recipe, interrupted: Removal, request: Request, names: list[str]) -> bool:
@@ -338,10 +342,11 @@ def _read_names(path: str) -> list[str]:
 def find_places(storage: Storage, removal: Removal) -> Places:
     """Find the table rows, answers, downloads, exports and other files that a takedown affects."""
     tables = (table for table in catalog.table_paths(storage) if not Tables.PACKS.includes(table))
+    answers = affected_answers(storage, removal)
     return Places(
         rows={table: affected_files(storage, table, removal) for table in tables},
-        answers=affected_files(storage, ANSWERS, removal),
-        downloads=affected_downloads(storage, removal),
+        answers=answers,
+        downloads=affected_downloads(storage, removal, answers),
         exports=list(affected_exports(storage, removal.samples)),
         others=dict(_derived_files(storage)),
     )
@@ -443,5 +448,5 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     write_catalog(storage)  # The old catalog refers to the files that are deleted next.
     for path in replaced_files:
         storage.remove(path)
-    drop_rows(storage, places.answers, id_columns(removal, ANSWERS))
+    purge_answers(storage, places.answers)
     purge_downloads(storage, places.downloads)

@@ -17,17 +17,17 @@ from nextscale.infra.store.object_versions import (
     remove_versions,
 )
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_files import ANSWERS, FORMER_ANSWERS
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import TRACES, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
-from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.tools.export.formats import WRITERS
 from nextscale.pipelines.tools.export.shards import EXPORTS, is_export_file
 from nextscale.pipelines.tools.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.tools.reports.search import index
 
 NUM_NAMED = 3  # An error message lists this many object versions.
-_FOLDERS = {*Tables, "media", ANSWERS, SUMMARIES, TRACES, index.FOLDER}
+_FOLDERS = {*Tables, "media", ANSWERS, FORMER_ANSWERS, SUMMARIES, TRACES, index.FOLDER}
 _IN_EXPORT = re.compile(rf"{EXPORTS}/[^/]+-(?:{'|'.join(WRITERS)})/(.+)")
 _LEASE = re.compile(rf"{LEASES}/[^/]+/([0-9a-f]{{12}}|lease)\.json")  # A run leaves thousands.
 

@@ -256,7 +256,7 @@ def test_a_judge_is_checked_first_feeds_rules_and_loses_forgotten_answers(
     check(recipe)
 
     def stored_answers() -> str:
-        paths = [path for path, _, _ in recipe.storage.find("responses")]
+        paths = [path for path, _, _ in recipe.storage.find("answers")]
         return str([recipe.storage.read_table(path)["text"].to_pylist() for path in paths])
 
     # `forget` also removes the stored answers of its samples.

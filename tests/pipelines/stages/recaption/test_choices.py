@@ -264,5 +264,4 @@ def test_a_takedown_finds_an_answer_that_no_table_has():
     for table in ("captions", "caption_decisions", "documents"):
         shutil.rmtree(f"workspace/{table}", ignore_errors=True)
     command("forget", "cats.yaml", "--where", "caption LIKE '%red sofa%'", "--yes", "--verify")
-    for path in Path("workspace/responses").rglob("*.parquet"):
-        assert not pq.read_metadata(path).num_rows
+    assert not list(Path("workspace/answers").iterdir())

@@ -30,7 +30,6 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.operators.vlm.caption import Caption
-from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
 from nextscale.pipelines.decisions.rules import Rule
@@ -41,6 +40,7 @@ from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.tools.workspace.retry import RetryCounts, check_choice, failed_rows, retry
+from tests.answers import read_answers
 from tests.chat_server import chat_server, completion
 
 POOL = Pool(unit_rows=2, batch_rows=2)
@@ -356,7 +356,7 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     deadline = time.monotonic() + 120
 
     def count_answers() -> int:
-        return len(StoredAnswers(recipe.storage, "responses").read()[1])
+        return len(read_answers(workspace))
 
     while count_answers() < 3 + 2:
         assert driver.poll() is None, (tmp_path / "driver.log").read_text()

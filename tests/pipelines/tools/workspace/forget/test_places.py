@@ -22,7 +22,6 @@ from nextscale.infra.store import part_files
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import hide_table
-from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers
 from nextscale.packing import index
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.recipes.mixture import Mixture
@@ -35,6 +34,7 @@ from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.workspace.forget import proof
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, select_samples
+from tests.answers import add_answers, read_answers
 from tests.pipelines.conftest import stored_mixture
 from tests.scenes import query
 
@@ -147,7 +147,7 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
         add_file(name, request)
         update()
     kinds = {"samples", "scores", "decisions", "documents", "tokens", "packs"}
-    kinds |= {"responses", "summaries"}
+    kinds |= {"answers", "summaries"}
     if modality != "text":
         export_dataset(recipe)
         kinds.add("exports")
@@ -159,8 +159,7 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
     hide_table(storage, "packs/mix")
     [(first_key,)] = query(recipe, "SELECT min(key) FROM samples")
     ids = [id_ for (id_,) in query(recipe, "SELECT sample_id FROM samples")]
-    answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
-    answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in ids})
+    add_answers(storage, ids)
 
     # This finds the sample in all folders of `kinds`, runs `forget`, and then finds it nowhere.
     forget_and_search(storage, f"key = '{first_key}'", kinds)
@@ -169,7 +168,7 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
     output = capsys.readouterr().out
     assert "not searched: other files" in output
     assert "no file of the workspace" not in output
-    assert len(answers.find(ids)) == len(query(recipe, "FROM samples")) == len(ids) - 1
+    assert len(read_answers(storage.root)) == len(query(recipe, "FROM samples")) == len(ids) - 1
 
 
 @pytest.mark.nightly
@@ -233,8 +232,7 @@ def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, 
     update()
     export_dataset(nextscale.load_recipe("d.yaml"))
     removal = select_samples(storage, "table_row = 'a.jsonl#0'", [], with_copies=False)
-    answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
-    answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in removal.samples})
+    add_answers(storage, removal.samples)
 
     # Copy once per combination of operation, top-level folder and file suffix.
     def copy_before(change):
@@ -252,7 +250,7 @@ def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, 
         patch.setattr(Storage, "write", copy_before(Storage.write))
         patch.setattr(Storage, "remove", copy_before(Storage.remove))
         assert main(["forget", "d.yaml", "--where", "table_row = 'a.jsonl#0'"]) == 0
-    assert {kind for _, kind, _ in copies} >= {"samples", "packs", "responses", "exports"}
+    assert {kind for _, kind, _ in copies} >= {"samples", "packs", "answers", "exports"}
     expected = rows_of(storage)
 
     # In each copy, `forget` without a condition finishes the pending removal.

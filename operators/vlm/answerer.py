@@ -1,0 +1,193 @@
+"""Answer a stream of questions: from the workspace, from an open request, or by a new request."""
+
+import threading
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple
+
+from nextscale.infra.errors import UnusableAnswersError
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.tables.answer_store import Row
+from nextscale.operators.vlm.answer_watch import MAX_BLOCK
+from nextscale.operators.vlm.asker import Asker, Reply
+from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.stored_answers import (
+    SAVE_S,
+    Answer,
+    AnswerKey,
+    StoredAnswers,
+    select_answers,
+)
+
+
+class Asked(NamedTuple):
+    """A question, and the sample for which it is asked."""
+
+    question: Question
+    sample_id: str | None
+
+
+def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[AnswerKey, list[Row]]:
+    """Return `StoredAnswers.find_history` for questions, with the answers from format 7.
+
+    To find those, a question without an answer decodes its images, as its request would. Such an
+    answer is added under its new key, so the caller must save ``stored``.
+    """
+    histories = stored.find_history({question.key for question, _ in asked})
+    if stored.former_token_limits is None:
+        return histories
+
+    candidates: dict[str, tuple[Asked, int]] = {}
+    for item in asked:
+        if not histories[item.question.key]:
+            limits = sorted({item.question.max_tokens, *stored.former_token_limits})
+            with suppress(DecodeError):
+                for key, limit in zip(item.question.pixel_keys(limits), limits, strict=True):
+                    candidates[key] = item, limit
+    found = {row["subject"]: row for row in stored.find_rows("subject", candidates)}
+    for former_key, row in found.items():
+        (question, sample_id), limit = candidates[former_key]
+        new_key = question.key._replace(max_tokens=limit)
+        histories[question.key].append(stored.add(new_key, Answer.from_row(row), sample_id))
+    return histories
+
+
+def decode_images(question: Question) -> Answer | None:
+    """Decode a question's images. If one is damaged, return this error in the form of an answer."""
+    try:
+        len(question.images)
+    except DecodeError as error:
+        return Answer.from_error(error.type, str(error), stage="probe")
+    return None
+
+
+class Answerer:
+    """Gets the answers for an operator whose model is on a server. It is thread-safe.
+
+    Args:
+        operator: Its server is only used if a question has no answer.
+        stored: Where answers are looked up and added, or None.
+    """
+
+    def __init__(self, operator: RequestParameters, stored: StoredAnswers | None) -> None:
+        self.asker: Asker | None = None
+        self.is_starting = False
+        self.decoding = threading.RLock()  # Readers and decoders need not be thread-safe.
+        self._operator = operator
+        self._stored = stored
+        self._stack = ExitStack()
+        self._starting = threading.Lock()
+        self._error: BaseException | None = None
+        self._open: dict[AnswerKey, Future[Answer]] = {}
+        # The latest new answers, each with whether it fails a check.
+        self._recent: deque[tuple[AnswerKey, bool]] = deque(maxlen=2 * MAX_BLOCK)
+
+    def submit(
+        self, asked: Sequence[Asked], retried_ids: Collection[str] = ()
+    ) -> dict[AnswerKey, Future[Answer]]:
+        """Queue the questions that have no answer, and return a future for each distinct key.
+
+        A failed request gives an `Answer.from_error`. This call and the futures raise the errors
+        of `Asker.submit`. The questions of ``retried_ids`` do not stop the run if they fail.
+        """
+        with self.decoding:
+            # An answer is stored before its request is closed, so this order misses none.
+            open_futures = {question.key: self._open.get(question.key) for question, _ in asked}
+            futures = {key: future for key, future in open_futures.items() if future}
+            others = {item.question.key: item for item in asked if item.question.key not in futures}
+            histories = find_histories(self._stored, [*others.values()]) if self._stored else {}
+            answers = select_answers(histories)
+
+            new = []
+            for key, item in others.items():
+                futures[key] = Future()
+                answer = answers.get(key) or decode_images(item.question)
+                if answer:
+                    futures[key].set_result(answer)
+                else:
+                    new.append(item)
+            self._open |= {question.key: futures[question.key] for question, _ in new}
+
+        for number, item in enumerate(new):
+            # An earlier answer to this question was truncated or has been discarded.
+            is_hard = item.sample_id in retried_ids or bool(histories.get(item.question.key))
+            try:
+                self._save_if_due()
+                self._send(item, futures[item.question.key], is_hard=is_hard)
+            except BaseException as error:
+                self.stop(error)
+                for question, _ in new[number:]:  # Other threads may wait for them.
+                    self._open.pop(question.key).set_exception(error)
+                raise
+        return futures
+
+    def wait(self, futures: Mapping[AnswerKey, Future[Answer]]) -> dict[AnswerKey, Answer]:
+        """Return the results of `submit`. Answers are saved meanwhile, and also after an error."""
+        try:
+            waiting = set(futures.values())
+            while waiting:
+                done, waiting = wait(waiting, SAVE_S)
+                for future in done:
+                    future.result()
+                self._save_if_due()
+        finally:
+            if self._stored:
+                self._stored.save()
+        return {key: future.result() for key, future in futures.items()}
+
+    def stop(self, error: BaseException) -> None:
+        """Make all open futures and later requests raise an exception."""
+        self._error = self._error or error
+        if self.asker is not None:
+            self.asker.client.stop(self._error)
+
+    def close(self) -> None:
+        """End the client and the server of vLLM, and save the answers.
+
+        Unusable answers that have stopped the run are discarded, so that the next run asks again.
+        """
+        self._stack.close()
+        if self._stored and isinstance(self._error, UnusableAnswersError):
+            discards_all = self.asker is not None and self.asker.has_failed_pilot
+            self._stored.discard({key for key, is_bad in self._recent if is_bad or discards_all})
+        elif self._stored:
+            self._stored.save()
+
+    def _send(self, item: Asked, future: Future[Answer], *, is_hard: bool) -> None:
+        """Queue a request. Its callbacks run in the client's thread."""
+        key = item.question.key  # The callbacks must not keep the question's images in memory.
+        sample_id = item.sample_id
+        replies = []
+
+        def receive(reply: Reply) -> None:
+            replies.append(reply)
+            if self._stored and reply.is_final:
+                self._stored.add(key, reply.answer, sample_id)
+                self._recent.append((key, bool(reply.failed_checks)))
+
+        def finish(request: Future[Any]) -> None:
+            del self._open[key]
+            error = request.exception()
+            if error is None:
+                future.set_result(replies[0].answer)
+            else:
+                self._error = self._error or error
+                future.set_exception(error)
+
+        self._start().submit(item.question, receive, is_hard=is_hard).add_done_callback(finish)
+
+    def _save_if_due(self) -> None:
+        if self._stored:
+            self._stored.save_if_due()
+
+    def _start(self) -> Asker:
+        with self._starting:
+            if self.asker is None and self._error is not None:
+                raise self._error  # Another thread has failed to start it.
+            if self.asker is None:
+                self.is_starting = self._operator.engine == "vllm"
+                self.asker = self._stack.enter_context(Asker(self._operator))
+                self.is_starting = False
+            return self.asker

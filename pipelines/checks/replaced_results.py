@@ -1,0 +1,290 @@
+"""Ask for confirmation before a phase pays for results that the workspace has in another form.
+
+What a phase will request depends on the tables before it, so this is checked just before the phase
+starts. Up to `MAX_ROWS` rows are counted exactly, and more are estimated from a sample.
+"""
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.errors import ConfirmationError
+from nextscale.infra.schema import CONTENT_HASHES
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql.results import score_names
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_store import Row
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.operators.operator import asks_model
+from nextscale.operators.vlm.answerer import find_histories
+from nextscale.operators.vlm.generate_images import GenerateImages
+from nextscale.operators.vlm.stored_answers import (
+    AnswerKey,
+    StoredAnswers,
+    select_answers,
+    use_answers,
+    without_discarded,
+)
+from nextscale.pipelines.checks.expensive_results import (
+    MAX_GPU_S,
+    MAX_REQUESTS,
+    count_gpu_s,
+    describe_upgrade,
+)
+from nextscale.pipelines.engine.job import Job, make_job
+from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.progress import clock
+from nextscale.pipelines.engine.questions import list_questions
+from nextscale.pipelines.engine.reuse import OLD, split_part
+from nextscale.pipelines.engine.table import Table, is_up_to_date, stored
+from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.engine.workers import split_batches
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.inputs import SampleInput
+
+MAX_ROWS = 2_000
+MAX_PARTS = 32
+
+
+class _Sample(NamedTuple):
+    """Some of the rows that a phase has to compute."""
+
+    rows_by_part: dict[int, pa.Table]
+    weight: float  # How many rows each of them stands for.
+
+
+def protect_paid_results(recipe: Recipe, table: Table) -> None:
+    """Raise ConfirmationError if computing a table would replace many answers or much GPU work.
+
+    The inputs of the table must be up to date.
+    """
+    if not isinstance(table, PhaseSpec):
+        return
+    if isinstance(table.input, SampleInput) and table.input.hashes_contents:
+        _protect_renamed_samples(recipe, table)
+    if any(map(asks_model, table.operators)):
+        _protect_answers(recipe.storage, table)
+
+
+def _protect_answers(storage: Storage, phase: PhaseSpec) -> None:
+    """Raise ConfirmationError if a phase would pay again for answers about the same samples."""
+    assert isinstance(phase, Table)
+    record = stored(storage, phase)
+    has_started = bool(storage.names(phase.table))
+    if not has_started or is_up_to_date(phase, record):
+        return
+
+    # In a cluster, this task keeps the media and the store's indexes away from the driver.
+    [(count, is_exact)] = parallel_map(_count_replaced, [(make_job(storage, phase), record)])
+    upgrade = describe_upgrade(storage, phase, record)
+    if count > (0 if upgrade else MAX_REQUESTS):
+        amount = f"{count:,}" if is_exact else f"about {count:,}"
+        raise ConfirmationError(
+            f"{phase.table} would pay again for {amount} answers of a model, because "
+            f"{upgrade or 'their prompts, their model or their media have changed'}",
+            "keep your earlier settings" if upgrade else "undo the change",
+        )
+
+
+def _sample_rows(job: Job) -> _Sample:
+    """Choose up to `MAX_ROWS` of the rows to compute, from up to `MAX_PARTS` outdated parts."""
+    rng = random.Random(0)
+    outdated = [number for number in range(job.phase.num_parts) if job.current(number) is None]
+    parts = sorted(rng.sample(outdated, min(len(outdated), MAX_PARTS)))
+    num_rows = {}
+    candidates = {}
+    for part in parts:
+        rows = split_part(job, part).rows
+        num_rows[part] = len(rows)
+        candidates[part] = rows.take(_choose(rng, len(rows), MAX_ROWS))
+
+    total = sum(num_rows.values())
+    fraction = min(1.0, MAX_ROWS / max(total, 1))
+    chosen = {
+        part: rows.take(_choose(rng, len(rows), round(fraction * num_rows[part])))
+        for part, rows in candidates.items()
+    }
+    weight = len(outdated) / max(len(parts), 1) / fraction
+    return _Sample({part: rows for part, rows in chosen.items() if len(rows)}, weight)
+
+
+def _choose(rng: random.Random, num_rows: int, count: int) -> pa.Array:
+    """Return up to ``count`` random row indices, in their order."""
+    return pa.array(sorted(rng.sample(range(num_rows), min(count, num_rows))), pa.int64())
+
+
+def _load_batches(job: Job, rows: pa.Table) -> Iterator[pa.Table]:
+    for batch in split_batches(rows, job.phase.pool.batch_rows):
+        yield job.phase.input.load(job.storage, batch)
+
+
+def _count_replaced(job: Job, record: TableRecord | None) -> tuple[int, bool]:
+    """Return how many requests would replace an earlier answer, and whether that is exact.
+
+    ``record`` is the stored table, whatever its settings.
+    """
+    sample = _sample_rows(job)
+    answers = job.open_answers()
+    # With other settings, this job still knows which of the stored parts has a sample.
+    earlier_job = Job(job.storage, job.phase, record)
+    replacing: set[AnswerKey] = set()  # Equal questions are only paid once.
+    with use_answers(answers):
+        for part, rows in sample.rows_by_part.items():
+            earlier_rows = earlier_job.old_rows(earlier_job.old_parts(part))
+            earlier_ids = set(earlier_rows[job.phase.key].to_pylist())
+            for loaded in _load_batches(job, rows):
+                replacing.update(_find_replacing(job, answers, loaded, earlier_ids))
+    answers.save()  # The search may have given new keys to answers from format 7.
+    return round(len(replacing) * sample.weight), sample.weight == 1
+
+
+def _find_replacing(
+    job: Job, answers: StoredAnswers, loaded: pa.Table, earlier_ids: set[str]
+) -> Iterator[AnswerKey]:
+    """Yield the unanswered questions of a batch whose samples would lose an earlier answer.
+
+    An answer belongs to the table if that has paid for it, or if it has a row for the sample
+    (``earlier_ids``). Another dataset may ask other questions about the same media at any time.
+    """
+    keys_by_sample, histories = _look_up_questions(job, answers, loaded)
+    found = select_answers(histories)
+    incomplete = {id_: keys for id_, keys in keys_by_sample.items() if keys - found.keys()}
+
+    subjects = {key.subject for keys in incomplete.values() for key in keys}
+    rows_by_name = defaultdict(list)
+    for row in answers.find_rows("subject", subjects):
+        rows_by_name[row["subject"]].append(row)
+    for row in answers.find_rows("sample_id", incomplete):
+        rows_by_name[row["sample_id"]].append(row)
+
+    for sample_id, keys in incomplete.items():
+        names = {sample_id, *(key.subject for key in keys)}
+        rows = without_discarded(row for name in names for row in rows_by_name[name])
+        # An answer from format 7 may be stored under two keys, so its text identifies it.
+        texts_in_use = {found[key].text for key in keys if key in found}
+        is_in_table = sample_id in earlier_ids
+        lost = {
+            (row["kind"], row["question"])
+            for row in rows
+            if row["text"] not in texts_in_use and (is_in_table or row["table"] == job.phase.table)
+        }
+        num_lost = Counter(kind for kind, _ in lost)
+        for key in sorted(keys - found.keys()):
+            if num_lost[key.kind] > 0:
+                num_lost[key.kind] -= 1
+                yield key
+
+
+def _look_up_questions(
+    job: Job, answers: StoredAnswers, loaded: pa.Table
+) -> tuple[dict[str, set[AnswerKey]], dict[AnswerKey, list[Row]]]:
+    """Return the keys that each sample of a batch needs, and their `find_history`."""
+    keys_by_sample: dict[str, set[AnswerKey]] = defaultdict(set)
+    histories: dict[AnswerKey, list[Row]] = {}
+    for index, operator in enumerate(job.phase.operators):
+        if isinstance(operator, GenerateImages):
+            keys = operator.plan(loaded, loaded["error"].to_pylist())
+            pairs = [(loaded["sample_id"][row].as_py(), key) for row, key in keys.items()]
+            histories |= answers.find_history(keys.values())
+        elif asks_model(operator) and getattr(operator, "ask", True):
+            asked = list_questions(job, index, loaded)
+            pairs = [(sample_id, question.key) for question, sample_id in asked]
+            histories |= find_histories(answers, asked)
+        else:
+            continue
+        for sample_id, key in pairs:
+            keys_by_sample[sample_id].add(key)
+    return keys_by_sample, histories
+
+
+def _protect_renamed_samples(recipe: Recipe, phase: PhaseSpec) -> None:
+    """Raise ConfirmationError if new samples are earlier ones, whose GPU work would be repeated.
+
+    ``phase`` is the first table of a source's scores, which has the hashes of their contents.
+    """
+    assert isinstance(phase, Table)
+    storage = recipe.storage
+    record = stored(storage, phase)
+    if is_up_to_date(phase, record):
+        return
+    tables = _load_dataset_tables(recipe)
+    hashed = [table for table in tables if CONTENT_HASHES.name in score_names(table)]
+    num_samples = sum(table.num_rows for table in hashed)
+    gpu_s = sum(count_gpu_s(storage, table) for table in tables)
+    if gpu_s <= MAX_GPU_S or not num_samples:
+        return
+
+    # Only parts that are replaced, and sources that the recipe no longer has, can lose samples.
+    job = make_job(storage, phase)
+    unchanged = {job.current(number) for number in range(phase.num_parts)}
+    parts = record.parts if record else ()
+    paths = [f"{phase.table}/{part.file}" for part in parts if part not in unchanged]
+    sources = {source.name for source in recipe.sources}
+    for table in hashed:
+        paths += [] if parse_table(table.table).name in sources else table.paths()
+    if not paths:
+        return
+
+    [count] = parallel_map(_count_renamed, [(job, paths)])
+    repeated_s = gpu_s * count / num_samples
+    if repeated_s > MAX_GPU_S:
+        raise ConfirmationError(
+            f"about {count:,} samples of {parse_table(phase.table).name} only have new names, so "
+            f"the run would repeat up to {clock(repeated_s)} hours of GPU time for them",
+            "restore the names of their files and their source",
+        )
+
+
+def _load_dataset_tables(recipe: Recipe) -> list[TableRecord]:
+    """Return the stored tables of a dataset, also if its first run has not got far."""
+    storage = recipe.storage
+    last_tables = [Tables.DECISIONS.of(recipe.dataset), Tables.DOCUMENTS.of(recipe.dataset)]
+    if recipe.tokenize is not None:
+        last_tables.append(Tables.TOKENS.of(recipe.tokens_name))
+    for source in recipe.sources:
+        last_tables += [Tables.SCORES.of(source.name, group.name) for group in recipe.scores]
+
+    settings_by_table = dict.fromkeys(last_tables, "")
+    for table in last_tables:
+        record = load_record(storage, table)
+        settings_by_table |= record.inputs if record else {}
+    records = (load_record(storage, *item) for item in settings_by_table.items())
+    return [record for record in records if record is not None]
+
+
+def _count_renamed(job: Job, paths: Sequence[str]) -> int:
+    """Return how many new samples have the content of a sample in ``paths`` that is gone."""
+    sample = _sample_rows(job)
+    contents = []
+    for rows in sample.rows_by_part.values():
+        new_rows = rows.filter(pc.is_null(rows[OLD]))
+        for loaded in _load_batches(job, new_rows) if len(new_rows) else ():
+            contents += [items[0] for items in loaded[CONTENT_HASHES.name].to_pylist() if items]
+
+    assert isinstance(job.phase.input, SampleInput)
+    samples = job.phase.input.samples
+    outdated = [
+        samples.path(number) for number in range(len(samples.parts)) if not job.current(number)
+    ]
+    new = pa.table({"content": pa.array(contents, CONTENT_HASHES.type.value_type)})
+    with databases.borrow(job.storage, *databases.machine_limits()) as con:
+        con.register("new_samples", new)
+        [(count,)] = con.execute(f"""
+            WITH earlier AS (
+                SELECT sample_id, {CONTENT_HASHES.name}[1] AS content
+                FROM {scan_files(job.storage, paths, by_name=True)}
+                SEMI JOIN new_samples ON content = {CONTENT_HASHES.name}[1]
+            ), remaining AS (
+                SELECT sample_id FROM {scan_files(job.storage, outdated)}
+                SEMI JOIN earlier USING (sample_id)
+            )
+            SELECT count(*) FROM new_samples
+            SEMI JOIN (FROM earlier ANTI JOIN remaining USING (sample_id)) USING (content)
+        """).fetchall()
+    return round(count * sample.weight)

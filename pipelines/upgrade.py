@@ -1,0 +1,197 @@
+"""Upgrade a workspace to the present format, without losing anything that it has paid for.
+
+Format 7 kept the answers of models in ``responses/<table>/<part>``, and knew generated images only
+through their table. Format 8 has both in one store. All other files are the same in both formats.
+
+Every step can be repeated, and old files are deleted last, so a killed upgrade simply starts again.
+"""
+
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nextscale.infra.errors import WorkspaceBusyError
+from nextscale.infra.schema import digest
+from nextscale.infra.store.storage import TEMPORARY, Storage
+from nextscale.infra.tables import answer_files, leases
+from nextscale.infra.tables.answer_files import (
+    FORMER_ANSWERS,
+    GENERATED_IMAGE,
+    MAX_ROWS,
+    PIXEL_KEYS,
+    STORED,
+)
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.record_format import FORMAT, read_workspace_format
+from nextscale.infra.tables.records import TableRecord, load_versions, run_of
+from nextscale.operators.vlm.generate_edits import GenerateEdits
+from nextscale.operators.vlm.generate_images import GenerateImages
+from nextscale.pipelines.engine.tasks import parallel_map
+
+logger = logging.getLogger(__name__)
+
+TASK_BYTES = 64 << 20  # A task converts this many bytes of answers at once.
+_GENERATORS = {class_.__name__: class_ for class_ in (GenerateImages, GenerateEdits)}
+
+
+def needs_upgrade(storage: Storage) -> bool:
+    """Return whether a workspace has an earlier format. Raises ConfigError if that is too old."""
+    return read_workspace_format(storage) < FORMAT or bool(_list_former_answers(storage))
+
+
+def upgrade_workspace(storage: Storage) -> None:
+    """Upgrade a workspace if necessary. Call this before taking a lease on it.
+
+    Raises:
+        ConfigError: The format is not supported.
+        WorkspaceBusyError: A run of an earlier version is using the workspace.
+    """
+    if not needs_upgrade(storage):
+        return
+    try:
+        with leases.lock_workspace(storage):
+            if needs_upgrade(storage):
+                _upgrade(storage)
+    except WorkspaceBusyError:
+        if needs_upgrade(storage):  # Otherwise, the other run has just upgraded it.
+            raise
+
+
+def _upgrade(storage: Storage) -> None:
+    logger.info(
+        f"upgrading {storage.root} to format {FORMAT}, which keeps all paid results in one store"
+    )
+    if read_workspace_format(storage) < FORMAT:
+        list(parallel_map(_store_generated_images, _list_generated_parts(storage)))
+        _mark_records(storage)  # From here on, earlier versions refuse the workspace.
+
+    sizes = _list_former_answers(storage)
+    token_limits: set[int] = set()
+    with suppress(FileNotFoundError):
+        token_limits.update(storage.read_json(PIXEL_KEYS))
+    finished = {path: size for path, size in sizes.items() if not TEMPORARY.search(path)}
+    for limits in parallel_map(_store_answers, ((storage, paths) for paths in _group(finished))):
+        token_limits.update(limits)
+    if finished:
+        storage.write_json(PIXEL_KEYS, sorted(token_limits))
+
+    list(parallel_map(_remove_all, ((storage, paths) for paths in _group(sizes))))
+    if storage.is_local:
+        for folder, _, _ in os.walk(storage.path(FORMER_ANSWERS), topdown=False):
+            with suppress(OSError):  # The folder has files of the user.
+                os.rmdir(folder)
+
+
+def _mark_records(storage: Storage) -> None:
+    """Write the format into the records of samples. The first one decides, so it is last."""
+    for source in reversed(storage.names(Tables.SAMPLES)):
+        path = f"{Tables.SAMPLES.of(source)}/_table.json"
+        with suppress(FileNotFoundError, NotADirectoryError):
+            storage.write_json(path, storage.read_json(path) | {"format": FORMAT})
+
+
+def _list_former_answers(storage: Storage) -> dict[str, int]:
+    """Return the size in bytes of each file with answers in format 7, by its path."""
+    return {path: size for path, size, _ in storage.find(FORMER_ANSWERS) if is_own_file(path)}
+
+
+def _group(sizes: dict[str, int]) -> Iterator[list[str]]:
+    """Yield lists of neighbouring paths with about `TASK_BYTES` in all."""
+    paths: list[str] = []
+    total_bytes = 0
+    for path, size_bytes in sizes.items():
+        paths.append(path)
+        total_bytes += size_bytes
+        if total_bytes >= TASK_BYTES:
+            yield paths
+            paths = []
+            total_bytes = 0
+    if paths:
+        yield paths
+
+
+def _remove_all(storage: Storage, paths: Sequence[str]) -> None:
+    for path in paths:
+        storage.remove(path)
+
+
+def _store_answers(storage: Storage, paths: Sequence[str]) -> set[int]:
+    """Copy files of format 7 to the store, under their former keys. Return their `max_tokens`."""
+    tables = [STORED.empty_table()]
+    for path in paths:
+        content = storage.read(path)
+        try:
+            rows = pq.read_table(pa.BufferReader(content))
+        except (pa.ArrowInvalid, OSError):
+            logger.warning(f"  warning: {storage.path(path)} is damaged, and its answers are lost")
+            continue
+        # A path is responses/scores/<source>/<group>/<part>/… or responses/<kind>/<name>/<part>/….
+        _, *names = path.split("/")
+        is_verdict = names[0] == Tables.SCORES
+        constants = {
+            "kind": "verdict" if is_verdict else "text",
+            "table": "" if names[-2] == "estimate" else "/".join(names[: 3 if is_verdict else 2]),
+            "unix_s": 0.0,
+            "is_discarded": False,
+        }
+        columns = {name: rows[name] for name in rows.column_names if name in STORED.names}
+        columns |= {"subject": rows["key"], "question": rows["key"]}
+        columns |= {name: pa.repeat(value, len(rows)) for name, value in constants.items()}
+        tables.append(pa.table(columns))
+
+    answers = pa.concat_tables(tables, promote_options="default")
+    _write(storage, digest(*paths), answers)
+    return set(answers["max_tokens"].drop_null().unique().to_pylist())
+
+
+def _list_generated_parts(storage: Storage) -> Iterator[tuple[Any, ...]]:
+    """Yield the arguments of `_store_generated_images` for each part of any stored version."""
+    for source in storage.names(Tables.SAMPLES):
+        generators: dict[str, Any] = {}
+        for record in load_versions(storage, Tables.SAMPLES.of(source)).values():
+            generator = _find_generator(storage, record)
+            generators |= dict.fromkeys(record.paths() if generator else (), generator)
+        for path, generator in generators.items():
+            yield storage, path, generator
+
+
+def _find_generator(storage: Storage, record: TableRecord) -> dict[str, Any] | None:
+    """Return the settings of the operator that has generated a table's images, if there is one."""
+    run = run_of(storage, record) if record.metadata.get("downloads") else None
+    operators = run["config"]["operators"] if run else ()
+    return next((settings for settings in operators if settings["class"] in _GENERATORS), None)
+
+
+def _store_generated_images(storage: Storage, path: str, generator: dict[str, Any]) -> None:
+    """Add the generated images of a part of `samples` to the store. They stay in ``media``."""
+    rows = []
+    columns = ["sample_id", "key", "occurrence", "downloads"]
+    for sample in storage.read_table(path, columns).to_pylist():
+        for download in sample["downloads"] or ():
+            class_ = _GENERATORS[generator["class"]]
+            key = class_.identify_image(download["message"], generator, sample)
+            values = {
+                "content_hashes": [download["content_hash"]],
+                "sample_id": sample["sample_id"],
+                "table": "/".join(path.split("/")[:2]),
+                "unix_s": download["unix_s"],
+                "is_discarded": False,
+                "model": generator["model"],
+                "text": download["url"].partition(" ")[0],
+                "image": {field.name: download[field.name] for field in GENERATED_IMAGE},
+            }
+            rows.append(key._asdict() | values)
+    _write(storage, digest(path), pa.Table.from_pylist(rows, STORED))
+
+
+def _write(storage: Storage, name: str, rows: pa.Table) -> None:
+    """Write rows to the store. A repeated call with the same ``name`` writes the same files."""
+    for start in range(0, len(rows), MAX_ROWS):
+        piece = rows.slice(start, MAX_ROWS)
+        answer_files.write_file(storage, digest(name, str(start)), len(piece), [piece])

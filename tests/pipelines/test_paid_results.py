@@ -1,0 +1,460 @@
+"""No question is answered twice, no answer serves another question, and the run asks truthfully."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import nextscale
+from nextscale.infra.image import pixels
+from nextscale.infra.tables.answer_files import MERGED_FILES
+from nextscale.operators.image import probe
+from nextscale.operators.vlm import shown, stored_answers
+from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.checks import expensive_results, replaced_results
+from tests.answers import CountingServer, draw_png, read_answers, write_tar
+from tests.chat_server import answer_trial, chat_server
+from tests.pipelines.projects import HASHES, command, save_recipe, save_rows, select
+from tests.upgrades.write_workspace import write_clip
+
+RUBRIC = "quality (1 to 5): Is the image sharp?"
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def server():
+    with CountingServer().serving() as counting_server:
+        yield counting_server
+
+
+@pytest.fixture
+def asks_at_once(monkeypatch):
+    """Ask for confirmation from the first replaced answer on, so that few images suffice."""
+    monkeypatch.setattr(replaced_results, "MAX_REQUESTS", 0)
+
+
+def curate(server, *options, status=0, name="crawl", captions=None, **sections):
+    """Run a recipe with captions on the tars in the folder ``crawl``, and return its output."""
+    sources = sections.pop("sources", [{"name": "crawl", "kind": "webdataset", "path": "crawl"}])
+    captions = server.captions(**captions or {})
+    recipe = save_recipe(name, sources=sources, captions=captions, **sections)
+    return command("curate", recipe, *options, status=status)
+
+
+def with_judge(server, **settings):
+    judge = server.settings(use="judge", prompt=RUBRIC) | settings
+    return [HASHES, {"name": "judge", "operators": [judge]}]
+
+
+def read_captions(dataset="crawl"):
+    """Return each image's caption by its number."""
+    query = "SELECT (metadata->>'number')::INT, text FROM captions JOIN samples USING (sample_id)"
+    return dict(select(f"{query} WHERE dataset = '{dataset}'"))
+
+
+def test_moved_and_resharded_tars_only_pay_for_new_images(server):
+    write_tar("crawl/0.tar", range(8))
+    curate(server, scores=with_judge(server))
+    captions = read_captions()
+    assert server.take_count() == 16
+
+    shutil.rmtree("crawl")
+    write_tar("crawl/january/a.tar", [7, 2, 0, 4])
+    write_tar("crawl/january/b.tar", [1, 3, 8, 5, 6])
+    curate(server, scores=with_judge(server))
+    assert server.take_count() == 2
+    assert read_captions().items() > captions.items()
+
+
+def test_a_copied_recipe_with_a_renamed_source_pays_nothing_and_decodes_nothing(
+    server, monkeypatch
+):
+    write_tar(
+        "crawl/0.tar", range(8), lambda number: draw_png(number, bar_pixels=16 * (number % 2))
+    )
+    bars = {"probe": {"crop_bars": True}}
+    curate(server, **bars)
+    server.take_count()
+
+    decode = Mock(wraps=pixels.decode)
+    monkeypatch.setattr(probe, "decode", decode)
+    rules = [{"name": "late", "keep": "(metadata->>'number')::INT >= 2"}]
+    curate(server, name="strict", decide={"rules": rules}, **bars)
+    decode.assert_not_called()
+    assert read_captions("strict").items() < read_captions().items()
+
+    curate(
+        server, name="other", sources=[{"name": "x", "kind": "webdataset", "path": "crawl"}], **bars
+    )
+    assert decode.call_count == 8  # Only the scores of the new source need pixels.
+    assert server.take_count() == 0
+
+
+def test_the_last_bits_of_a_decoder_play_no_part(server, monkeypatch):
+    write_tar("crawl/0.tar", range(3))
+    curate(server, scores=with_judge(server))
+    server.take_count()
+
+    def decode(*arguments, **options):
+        decoded = pixels.decode(*arguments, **options)
+        return type(decoded)(**vars(decoded) | {"rgb": decoded.rgb ^ 1})
+
+    monkeypatch.setattr(probe, "decode", decode)
+    Path("crawl/0.tar").rename("crawl/1.tar")
+    curate(server, scores=with_judge(server))
+    assert server.take_count() == 0
+
+
+@pytest.mark.parametrize(
+    ("change", "num_new"),
+    [
+        ({"captions": {"prompt": "Describe {caption}!"}}, 4),
+        ({"captions": {"prompt": "Describe {caption}.", "model": "other"}}, 4),
+        ({"captions": {"prompt": "Describe {caption}.", "max_tokens": 8}}, 4),
+        ({"captions": {"prompt": "Describe {caption}.", "max_tokens": 9}}, 0),
+        ({"probe": {"crop_bars": True}}, 2),
+        ({"probe": {"short_side": 32}}, 4),
+        ({"text": "Page"}, 4),
+        ({"draw": lambda number: draw_png(number + 3)}, 4),
+    ],
+    ids=["prompt", "model", "shorter", "limit", "crop", "size", "hint", "image"],
+)
+@pytest.mark.usefixtures("asks_at_once")
+def test_another_question_is_counted_and_gets_a_new_answer(server, change, num_new):
+    tar = {"draw": lambda number: draw_png(number, bar_pixels=16 * (number % 2)), "text": "Sheet"}
+    sections = {"captions": {"prompt": "Describe {caption}."}}
+    write_tar("crawl/0.tar", range(4), **tar)
+    curate(server, **sections)
+    earlier = read_captions()
+    server.take_count()
+
+    if change.keys() & tar.keys():
+        write_tar("crawl/0.tar", range(4), **tar | change)
+    else:
+        sections |= change
+    if num_new:
+        assert f"would pay again for {num_new} answers" in curate(server, status=2, **sections)
+        assert server.take_count() == 0
+        curate(server, "--yes", **sections)
+    curate(server, **sections)
+    assert server.take_count() == num_new
+    assert len(set(read_captions().values()) - set(earlier.values())) == num_new
+
+
+def test_the_question_only_counts_the_topic_that_gets_its_own_prompt(server):
+    write_tar("crawl/0.tar", range(120))
+    curate(server)
+    server.take_count()
+
+    def with_style(when):
+        styles = [{"name": "own", "prompt": "Name it.", "when": when}]
+        return {"styles": [*styles, {"name": "rest", "prompt": "describe.txt"}]}
+
+    assert "pay again for 120 answers" in curate(server, captions=with_style("true"), status=2)
+    curate(server, captions=with_style("(metadata->>'topic') = 'food'"))
+    assert server.take_count() == 24
+
+
+def test_a_large_change_is_estimated_from_a_sample(server, monkeypatch):
+    write_tar("crawl/0.tar", range(120))
+    curate(server)
+    monkeypatch.setattr(replaced_results, "MAX_ROWS", 12)
+    assert "about 120 answers" in curate(server, captions={"model": "other"}, status=2)
+
+
+@pytest.mark.usefixtures("asks_at_once")
+def test_the_question_counts_the_answers_of_a_stopped_run_and_of_moved_tars(server):
+    write_tar("crawl/0.tar", range(8))
+    server.max_answers = 5
+    curate(server, status=2)
+    server.max_answers = None
+    assert "pay again for 5 answers" in curate(server, captions={"model": "other"}, status=2)
+    Path("crawl/0.tar").rename("crawl/1.tar")
+    assert "pay again for 5 answers" in curate(server, captions={"model": "other"}, status=2)
+
+
+@pytest.mark.usefixtures("asks_at_once")
+def test_other_questions_of_another_dataset_and_growth_need_no_confirmation(server):
+    for number in range(2):
+        write_tar(f"crawl/{number}.tar", range(3 * number, 3 * number + 3))
+        curate(server)
+        curate(server, name="tags", captions={"prompt": "tags.txt"})
+        assert server.take_count() == 6
+
+    # A copy owns the answers that it has found, although another table has paid for them.
+    curate(server, name="copy")
+    assert "again for 6 answers" in curate(server, name="copy", captions={"seed": 1}, status=2)
+
+
+@pytest.mark.usefixtures("asks_at_once")
+def test_the_question_counts_verdicts_and_truncated_answers(server):
+    write_tar("crawl/0.tar", range(3))
+    server.finish_reason = "length"
+    curate(server)
+    server.finish_reason = "stop"
+    assert "again for 3 answers" in curate(server, captions={"max_tokens": 300}, status=2)
+
+    curate(server, scores=with_judge(server))
+    output = curate(server, scores=with_judge(server, model="other"), status=2)
+    assert "scores/crawl/judge would pay again for 3 answers" in output
+
+
+@pytest.mark.parametrize("is_prompt", [True, False])
+def test_a_change_of_ours_replaces_no_text_without_a_question(server, monkeypatch, is_prompt):
+    write_tar("crawl/0.tar", range(3))
+    curate(server)
+    server.take_count()
+    if is_prompt:
+        prompts = shutil.copytree(expensive_results.PROMPTS, Path("prompts"))
+        (prompts / "describe.txt").write_text("Describe the image better.")
+        monkeypatch.setattr("nextscale.operators.vlm.prompt.PROMPTS", prompts)
+        monkeypatch.setattr(expensive_results, "PROMPTS", prompts)
+        assert "3 answers of a model, because nextscale's prompt" in curate(server, status=2)
+    else:
+        monkeypatch.setattr(Caption, "version", Caption.version + 1)
+        assert "3 answers" in curate(server, captions={"temperature": 0.5}, status=2)
+        assert "because this version of nextscale has changed the operator Caption" in curate(
+            server
+        )
+    assert server.take_count() == 0
+
+
+@pytest.mark.parametrize("source_name", ["crawl", "renamed"])
+def test_much_gpu_work_for_new_names_needs_confirmation(server, source_name):
+    write_tar("crawl/0.tar", range(8))
+    curate(server)
+    [run] = Path("workspace/runs").glob("*-scores-*.json")
+    run.write_text(json.dumps(json.loads(run.read_text()) | {"gpu_s": 7200}))
+
+    # New images are new work, and so are copies of samples that stay.
+    write_tar("crawl/1.tar", [0, 1, 2, 3, 8, 9, 10, 11])
+    curate(server)
+    if source_name == "crawl":
+        Path("crawl/0.tar").rename("crawl/2.tar")
+    sources = [{"name": source_name, "kind": "webdataset", "path": "crawl"}]
+    output = curate(server, sources=sources, status=2)
+    count, hours = (8, "1:00:00") if source_name == "crawl" else (16, "2:00:00")
+    assert f"{count} samples of {source_name} only have new names" in output
+    assert f"{hours} hours of GPU time" in output
+    curate(server, "--yes", sources=sources)
+
+
+def test_gc_compact_and_estimate_neither_lose_nor_repeat_an_answer(server):
+    write_tar("crawl/0.tar", range(24))
+    server.max_answers = 10
+    curate(server, status=2)
+    eight_days_ago_s = time.time() - 8 * 24 * 3600
+    for path in Path("workspace").rglob("*"):
+        os.utime(path, (eight_days_ago_s, eight_days_ago_s), follow_symlinks=False)
+    command("workspace", "gc", "crawl.yaml")
+    command("workspace", "gc", "crawl.yaml", "--days", "0")
+
+    server.max_answers = None
+    command("estimate", "crawl.yaml", "--rows", "20")
+    curate(server)
+    command("workspace", "compact", "crawl.yaml")
+    command("workspace", "gc", "crawl.yaml", "--days", "0")
+    curate(server, name="copy")
+    assert len(server.paid) == len(set(server.paid)) == 24
+
+
+def test_the_model_that_has_answered_is_recorded(server):
+    write_tar("crawl/0.tar", range(2))
+    curate(server)
+    assert {row["model"] for row in read_answers("workspace")} == {"seer-v2"}
+    assert select("SELECT DISTINCT caption_model FROM captions") == ["seer-v2"]
+
+
+def test_equal_images_are_paid_once_and_small_files_are_merged(server, monkeypatch):
+    monkeypatch.setattr(stored_answers, "SAVE_S", 0.0)
+    write_tar("crawl/0.tar", range(140), lambda number: draw_png(number % 70))
+    curate(server, captions={"concurrency": 1})
+    assert server.take_count() == len(read_answers("workspace")) == 70
+    assert len(os.listdir("workspace/answers")) < 2 * MERGED_FILES
+
+
+def test_a_retry_replaces_a_bad_answer_that_another_name_has_paid_for(server):
+    write_tar("crawl/0.tar", range(3))
+    server.finish_reason = "length"
+    curate(server)
+    Path("crawl/0.tar").rename("crawl/1.tar")
+    curate(server)
+    curate(server, name="copy")
+    server.take_count()
+
+    server.finish_reason = "stop"
+    for recipe in ("crawl.yaml", "copy.yaml"):
+        command("workspace", "retry", recipe)
+    assert server.take_count() == 3
+    assert select("SELECT DISTINCT len(checks) FROM captions") == [0]
+
+
+def test_a_damaged_file_gives_one_line_and_stops_no_command(server):
+    for number in range(2):
+        write_tar(f"crawl/{number}.tar", range(4 * number, 4 * number + 3 + number))
+        curate(server)
+    damaged = min(Path("workspace/answers").iterdir())
+    num_lost = pq.read_metadata(damaged).num_rows
+    damaged.write_bytes(damaged.read_bytes()[:100])
+    server.take_count()
+
+    assert curate(server, name="copy").count("is damaged") == 1
+    assert server.take_count() == num_lost
+    command("workspace", "gc", "crawl.yaml", "--days", "0")
+    assert damaged.exists()
+    # Nothing shows whether the file has an answer about the sample.
+    command("forget", "crawl.yaml", "--where", "caption LIKE 'Sheet 0 %'", "--verify")
+    assert not damaged.exists()
+    assert len(read_answers("workspace")) == 6
+
+
+def test_a_takedown_removes_the_answers_that_other_names_have_paid_for(server):
+    write_tar("crawl/0.tar", range(24))
+    sources = [{"name": "trial", "kind": "webdataset", "path": "crawl"}]
+    sections = {"captions": server.captions(), "scores": with_judge(server)}
+    command("estimate", save_recipe("trial", sources=sources, **sections), "--rows", "24")
+    curate(server, scores=with_judge(server))
+    assert server.take_count() == 48
+
+    caption = read_captions()[3]
+    command("forget", "crawl.yaml", "--where", "(metadata->>'number') = '3'", "--verify")
+    texts = [row["text"] for row in read_answers("workspace")]
+    assert len(texts) == 46
+    assert caption not in texts
+    curate(server, name="copy", scores=with_judge(server))
+    assert server.take_count() == 0
+
+
+@pytest.mark.usefixtures("asks_at_once")
+def test_the_texts_of_clips_follow_their_video_but_not_another_span(server, monkeypatch):
+    write_clip("videos/a.mp4", 1)
+
+    def curate_clips(video, start_s, *options, status=0):
+        save_rows("clips/rows.jsonl", [{"video": video, "start": start_s, "end": 2.0}])
+        shutil.copy("videos/a.mp4", f"clips/{video}")
+        operator = server.settings(engine="openai", caption_prompt="describe_clip.txt")
+        recipe = save_recipe(
+            "clips",
+            "jsonl",
+            media="video",
+            scores=[{"name": "cheap", "operators": ["clarity"]}],
+            frames={"flow": {"method": "dis"}},
+            transitions={"operator": operator},
+        )
+        return command("curate", recipe, *options, status=status)
+
+    curate_clips("a.mp4", 0.0)
+    num_texts = server.take_count()
+    assert num_texts > 1
+    with monkeypatch.context() as patch:
+        patch.setattr(shown, "decode", lambda *_: pytest.fail("a frame was decoded"))
+        curate_clips("moved.mp4", 0.0, "documents.jpeg_quality=80")
+    assert server.take_count() == 0
+    curate_clips("moved.mp4", 0.3)
+    assert server.take_count() > 1
+    assert "would pay again" in curate_clips("moved.mp4", 0.3, "documents.level=128", status=2)
+
+
+@pytest.mark.usefixtures("asks_at_once")
+def test_generated_images_survive_outages_estimates_gc_and_takedowns_of_others(server):
+    def generate(captions, *options, status=0, **settings):
+        Path("prompts").mkdir(exist_ok=True)
+        pq.write_table(pa.table({"caption": captions}), "prompts/0.parquet")
+        section = {"operator": server.settings(**settings)}
+        recipe = save_recipe("prompts", "parquet", generate=section)
+        return command("curate", recipe, *options, status=status)
+
+    read_images = partial(select, "SELECT caption, sha256 FROM results WHERE status = 'kept'")
+    captions = [f"A boat with {number} sails." for number in range(20)]
+    server.max_answers = 7
+    generate(captions, status=2)
+    server.max_answers = None
+    command("estimate", "prompts.yaml", "--rows", "20")
+    generate(captions)
+    images = read_images()
+    assert (server.take_count(), len(images)) == (20, 20)
+
+    # These rows leave the source for longer than any version is kept.
+    generate(captions[:2])
+    command("workspace", "gc", "prompts.yaml", "--days", "0")
+    command("forget", "prompts.yaml", "--where", f"caption = '{captions[0]}'", "--verify")
+    generate(captions)
+    assert server.take_count() == 0
+    assert read_images() == images[1:]
+
+    generate([*captions, captions[1]], "--yes")  # A repeated prompt asks for another image.
+    assert server.take_count() == 1
+    assert "again for 20 answers" in generate([*captions, captions[1]], model="other", status=2)
+
+
+def test_a_judge_does_not_take_changed_pixels_for_their_file(server):
+    Path("negative.py").write_text(
+        "import pyarrow as pa\n"
+        "from nextscale.infra.image.pixels import images_of, to_struct\n"
+        "def invert(batch):\n"
+        "    images = to_struct([255 - image for image in images_of(batch)])\n"
+        "    batch = batch.drop_columns('image').append_column('image', images)\n"
+        "    return batch.append_column('is_negative', pa.repeat(True, len(batch)))\n"
+    )
+    write_tar("crawl/0.tar", range(2))
+    scores = with_judge(server)
+    curate(server, scores=scores)
+    server.take_count()
+    scores[1]["operators"].insert(0, {"use": "negative:invert", "columns": {"is_negative": "bool"}})
+    curate(server, scores=scores)
+    assert server.take_count() == 2
+
+
+@pytest.mark.integration
+def test_two_recipes_at_the_same_time_pay_once(server):
+    write_tar("crawl/0.tar", range(30))
+    sources = [{"name": "crawl", "kind": "webdataset", "path": "crawl"}]
+    has_met = threading.Event()
+    respond = server._respond
+
+    def hold_back(request):
+        """Keep the first run in its requests until the second one waits for it."""
+        if answer_trial(request) is None:
+            has_met.wait(300)
+        return respond(request)
+
+    with chat_server(hold_back, hides_trials=False) as server.url:
+        runs = []
+        for name in ("first", "second"):
+            recipe = save_recipe(name, sources=sources, captions=server.captions())
+            with open(f"{name}.log", "w") as log:
+                arguments = [sys.executable, "-m", "nextscale", "curate", recipe]
+                runs.append(subprocess.Popen(arguments, stderr=log, stdout=log))
+        while not any("the same questions" in log.read_text() for log in Path().glob("*.log")):
+            assert all(run.poll() is None for run in runs)
+            time.sleep(0.05)
+        has_met.set()
+        assert [run.wait() for run in runs] == [0, 0]
+    assert server.take_count() == 30
+    assert read_captions("first") == read_captions("second")
+
+
+@pytest.mark.integration
+def test_a_workspace_on_s3_pays_once(server, s3):
+    write_tar("crawl/0.tar", range(4))
+    curate(server, workspace=s3)
+    Path("crawl/0.tar").rename("crawl/1.tar")
+    curate(server, workspace=s3)
+    assert server.take_count() == 4
+    command("forget", "crawl.yaml", "--where", "key LIKE '%3'", "--yes", "--verify")
+    with nextscale.connect(s3) as con:
+        assert con.sql("SELECT count(*) FROM captions").fetchall() == [(3,)]
