@@ -131,7 +131,7 @@ def explain_errors() -> Iterator[None]:
         if isinstance(worker_error, StorageError):
             raise type(worker_error)(_message_without_ray_advice(worker_error)) from error
         raise
-    except (NextscaleError, BrokenPipeError):
+    except NextscaleError:
         raise
     except _lost_cluster_errors() as error:
         raise WorkerError(LOST_CLUSTER) from error

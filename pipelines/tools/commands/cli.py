@@ -6,7 +6,6 @@ Commands import the library when they run, so that ``--help`` is fast and does n
 import atexit
 import gc
 import logging
-import os
 import pkgutil
 import re
 import shlex
@@ -25,6 +24,7 @@ from typer.core import TyperCommand, TyperGroup
 from nextscale import __version__
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
+from nextscale.infra.standard_streams import tolerate_closed_streams
 from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.tools.commands import build, edits, look, model, packs, workspace
@@ -65,6 +65,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and return its exit status. A user's mistake prints one line and gives 2."""
     if argv is None:  # The process exists only for this command.
         atexit.register(gc.freeze)  # Python would otherwise scan all modules before it exits.
+        tolerate_closed_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
     root = create_commands()
     # Error messages start with the command's name, which has up to two words.
@@ -84,10 +85,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     except NextscaleError as error:
         print(f"{name}: {error}", file=sys.stderr)
         return 2
-    except BrokenPipeError:  # The reader has closed stdout, as `head` does.
-        # Python flushes stdout at exit, which would fail again.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 0
     except KeyboardInterrupt as interrupt:
         cause = "".join(interrupt.args)
         print(f"\ninterrupted{cause}: run the same command again to resume", file=sys.stderr)

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.global_settings import without_garbage_collection
+from nextscale.infra.standard_streams import has_lost_reader
 from nextscale.pipelines.tools.commands.options import (
     TOKENIZER_HELP,
     Overrides,
@@ -281,6 +282,8 @@ def status(
         if watch:
             print(CLEAR_SCREEN if sys.stdout.isatty() else "")
         print_lines(snapshot.lines)
+        if watch and has_lost_reader(sys.stdout.buffer):
+            return
     unfinished = [state.table for state in snapshot.states if state.state != "done"]
     if unfinished and snapshot.is_running:  # A run may also be between two tables.
         print_next("status", recipe, "--watch", overrides=overrides)

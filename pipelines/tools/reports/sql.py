@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import datetime
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO
 
@@ -16,6 +17,7 @@ import duckdb
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.standard_streams import has_lost_reader
 from nextscale.infra.store.storage import Storage
 
 SUFFIXES = {
@@ -132,6 +134,8 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
     elif format_ == "markdown":
         rows = rows.project("COLUMNS(*)::VARCHAR")
     reader = rows.to_arrow_reader()
+    # A large query must end once a program such as `head` has read enough.
+    batches = takewhile(lambda _: not has_lost_reader(file), reader)
 
     # The writers are slow to import, and most queries only print a few rows.
     from pyarrow.csv import CSVWriter
@@ -140,14 +144,14 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
     if format_ in ("csv", "parquet"):
         writer_class = CSVWriter if format_ == "csv" else ParquetWriter
         with writer_class(file, reader.schema) as writer:
-            for batch in reader:
+            for batch in batches:
                 writer.write(batch)
         return
 
     if format_ == "markdown":
         names = reader.schema.names
         file.write(f"| {' | '.join(names)} |\n|{'---|' * len(names)}\n".encode())
-    for batch in reader:
+    for batch in batches:
         for row in batch.to_pylist():
             if format_ == "json":
                 line = row["line"]
