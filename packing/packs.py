@@ -353,7 +353,7 @@ def fetch_pack(packs: Packs, i: int) -> bytes:
         try:
             return _fetch(packs.storage, i, entry)
         except FileNotFoundError:
-            # A takedown (`nextscale forget`) may have rewritten the shard under another name.
+            # The shard may have been rewritten under another name, and then deleted.
             old_entry = entry
             entry = _find_entry(packs, i, missing_shard=entry.shard)
             if entry == old_entry:

@@ -118,7 +118,12 @@ PINS = "_pins"
 DRAWS = "_draws"
 """The folder in a table of held-out samples that remembers the split (see `pack.held_out`)."""
 OUTDATED = "outdated"
-"""The folder in pinned packs that lists the documents which a later run has removed from them."""
+"""The folder in packs that lists the documents which a later run has removed from them.
+
+It stays while replaced shards contain these documents, or while the table has a pin.
+"""
+REPLACED_SHARDS = "_replaced"
+"""The folder in packs whose files ``<Unix ms>.json`` list the shards that were replaced then."""
 TRACES = "traces"
 """The folder of a workspace with the steps of its training runs (see `traces`)."""
 SHARD_LIST_FILE = "shards.parquet"

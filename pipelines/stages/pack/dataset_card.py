@@ -13,7 +13,9 @@ import yaml
 from nextscale.infra.cards import CARD, replace_generated
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import REPLACED_SHARDS
 from nextscale.infra.tables.records import TableRecord
+from nextscale.packing.index import read_shard_names
 from nextscale.packing.members import INPUT, LAYOUT, TARGET, TEXT, code_dtype
 from nextscale.packing.provenance import PROVENANCE, describe_packs
 from nextscale.pipelines.stages.pack.provenance import load_provenance
@@ -44,9 +46,19 @@ _DOCUMENT = {
 
 def write_table_card(storage: Storage, record: TableRecord) -> None:
     """Write the card of a pack table, which covers all of its folders."""
-    folders = [part.file.rpartition("/")[0] for part in record.parts]
-    shards = [f"{folder}/{SHARDS}" for folder in folders]
+    shards = []
+    for part in record.parts:
+        folder = part.file.rpartition("/")[0]
+        patterns = select_current_shards(storage, f"{record.table}/{folder}")
+        shards += [f"{folder}/{pattern}" for pattern in patterns]
     write_card(storage, record.table, shards, record.metadata["num_codes"])
+
+
+def select_current_shards(storage: Storage, folder: str) -> list[str]:
+    """Return glob patterns that match a folder's current shards, and none of the replaced ones."""
+    if storage.names(f"{folder}/{REPLACED_SHARDS}"):
+        return read_shard_names(storage, folder)
+    return [SHARDS]
 
 
 def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: int) -> None:
@@ -72,8 +84,8 @@ def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: 
             f"{storage.path(path)} has an invalid header: correct or delete it"
         ) from None
 
-    shard_folders = [f"{folder}/{pattern}".rpartition("/")[0] for pattern in shards]
-    origin = describe_packs(load_provenance(storage, shard_folders))
+    shard_folders = dict.fromkeys(f"{folder}/{pattern}".rpartition("/")[0] for pattern in shards)
+    origin = describe_packs(load_provenance(storage, list(shard_folders)))
     old_text = old_card[header.end() :] if header else old_card
     text = replace_generated(old_text, f"{_INTRODUCTION}\n\n{origin}")
     new_card = f"---\n{yaml.safe_dump(fields, sort_keys=False)}---\n{text}"

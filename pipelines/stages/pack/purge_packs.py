@@ -1,6 +1,8 @@
 """Remove documents from existing packs, for takedowns and for outdated documents.
 
 Only the affected shards are rewritten. All packs keep their numbers, so training can continue.
+A rewritten shard gets a new name. A takedown deletes the old file at once. Otherwise, the file
+stays for the readers that have listed it, and expires like a replaced version (`tables.versions`).
 """
 
 import io
@@ -13,14 +15,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import OUTDATED
+from nextscale.infra.tables.names import OUTDATED, REPLACED_SHARDS
 from nextscale.infra.tables.own_files import own_files, own_parquet_files
-from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import (
     LACKS_ROWS,
     TableRecord,
     load_record,
     load_versions,
+    name_replaced_now,
     run_of,
 )
 from nextscale.packing.cost import Coefficients
@@ -31,6 +33,11 @@ from nextscale.packing.shards import shard_name, split_members, split_shard_name
 from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.stages.pack.dataset_card import (
+    select_current_shards,
+    write_card,
+    write_table_card,
+)
 from nextscale.pipelines.stages.pack.packed_versions import COMPLETE, VERSIONS
 
 _LISTINGS = ("plan", VERSIONS)  # These subfolders list the packed documents.
@@ -40,8 +47,13 @@ _Edit = Callable[[pa.Table, pa.Array], pa.Table]  # It receives rows and a mask 
 
 
 def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> set[int]:
-    """Return the numbers of the packs in ``packs/<name>/v-…`` that contain any given doc_id."""
-    return _find_packs(storage, folder, dict.fromkeys(documents, 0))
+    """Return the numbers of the packs in ``packs/<name>/v-…`` that contain any given doc_id.
+
+    This includes the packs that have lost the document, because a replaced shard may still have it.
+    """
+    all_repeats = dict.fromkeys(documents, 0)
+    current = _find_packs(storage, folder, all_repeats)
+    return current | _find_packs(storage, f"{folder}/{OUTDATED}", all_repeats)
 
 
 def _find_packs(storage: Storage, folder: str, documents: FirstRepeats) -> set[int]:
@@ -118,7 +130,7 @@ def purge_packs(
         documents: The doc_ids to remove.
     """
     all_repeats = dict.fromkeys(documents, 0)
-    _remove_repeats(storage, table, folders, all_repeats)
+    _remove_repeats(storage, table, folders, all_repeats, is_takedown=True)
     for folder, listing in product(folders, _LISTINGS):
         _edit_listing(storage, f"{folder}/{OUTDATED}/{listing}", all_repeats, _drop_repeats)
 
@@ -135,16 +147,15 @@ def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeat
     # interrupted, the next run then still finds them, even if the user has undone the change.
     for folder in folders:
         _edit_listing(storage, f"{folder}/{VERSIONS}", documents, _clear_versions)
-    if list_pins(storage, packs.table):
-        for folder, listing in product(folders, _LISTINGS):
-            _save_outdated(storage, folder, listing, documents)
-    _remove_repeats(storage, packs.table, folders, documents)
+    for folder, listing in product(folders, _LISTINGS):
+        _save_outdated(storage, folder, listing, documents)
+    _remove_repeats(storage, packs.table, folders, documents, is_takedown=False)
 
 
 def _save_outdated(storage: Storage, folder: str, listing: str, documents: FirstRepeats) -> None:
-    """Copy the documents' rows of a listing to `OUTDATED`, for the runs that have trained on them.
+    """Copy the documents' rows of a listing to `OUTDATED`.
 
-    Their views, and takedowns, can then still find the documents.
+    Takedowns then find the documents in replaced shards, and the views of training runs name them.
     """
     wanted = {"doc_id": Ids(frozenset(documents))}
     for path in find_rows(storage, own_parquet_files(storage, f"{folder}/{listing}"), wanted):
@@ -168,7 +179,12 @@ def coefficients_of(run: Mapping[str, Any]) -> Coefficients:
 
 
 def _remove_repeats(
-    storage: Storage, table: str, folders: Iterable[str], documents: FirstRepeats
+    storage: Storage,
+    table: str,
+    folders: Iterable[str],
+    documents: FirstRepeats,
+    *,
+    is_takedown: bool,
 ) -> None:
     """Remove repeats from the shards, the plans and the stored versions in a table's ``folders``.
 
@@ -176,7 +192,10 @@ def _remove_repeats(
     finds its shard missing, and rereads the index (`packing.packs.fetch_pack`).
     """
     for folder in folders:
-        packs = _find_packs(storage, folder, documents)
+        if is_takedown:
+            packs = affected_packs(storage, folder, frozenset(documents))
+        else:
+            packs = _find_packs(storage, folder, documents)
         if packs:
             # The new index needs the cost model of the run that wrote this folder. Search all table
             # versions, because disabled validation packs have no current version.
@@ -184,7 +203,9 @@ def _remove_repeats(
             if not run:  # That run's record was removed, so use the current version's run.
                 _, run = load_run(storage, table)
             coefficients = coefficients_of(run)
-            _rewrite_shards(storage, folder, packs, documents, coefficients)
+            _rewrite_shards(
+                storage, folder, packs, documents, coefficients, is_takedown=is_takedown
+            )
         # The listings change last, because a retry needs them to find the documents.
         for listing in _LISTINGS:
             _edit_listing(storage, f"{folder}/{listing}", documents, _drop_repeats)
@@ -194,6 +215,7 @@ def _remove_repeats(
         # With this flag, `verify` accepts that the packs no longer match their tokens.
         metadata = record.metadata | {"purged": True}
         storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
+        write_table_card(storage, record)
 
 
 def _rewrite_shards(
@@ -202,8 +224,10 @@ def _rewrite_shards(
     packs: set[int],
     documents: FirstRepeats,
     coefficients: Coefficients,
+    *,
+    is_takedown: bool,
 ) -> None:
-    """Rewrite the shards that contain ``packs`` without the documents, and delete the old files."""
+    """Rewrite the shards that contain ``packs`` without the documents, and retire the old files."""
     metadata = storage.read_json(f"{folder}/{METADATA}")
     check_format_version(metadata)
     num_codes = metadata["num_codes"]
@@ -214,7 +238,7 @@ def _rewrite_shards(
         kept = list(_read_without(storage, f"{folder}/{shard}", rows, documents))
         num_kept = sum(len(pack) for _, pack in kept)
         if num_kept == pc.sum(rows["num_documents"]).as_py():
-            return rows  # An interrupted removal has already rewritten this shard.
+            return rows  # An earlier or interrupted removal has already rewritten this shard.
 
         number, version = split_shard_name(shard)
         buffer = io.BytesIO()
@@ -223,10 +247,17 @@ def _rewrite_shards(
         storage.write(f"{folder}/{name}", buffer.getvalue())
         return rows
 
+    old_shards = []
     for shard in replace_shards(storage, folder, packs, rewrite, parallel_map):
         number, version = split_shard_name(shard)
-        for earlier in range(version):
-            storage.remove(f"{folder}/{shard_name(number, earlier)}")
+        old_shards += [shard_name(number, earlier) for earlier in range(version)]
+
+    if is_takedown:
+        for shard in old_shards:
+            storage.remove(f"{folder}/{shard}")
+    else:
+        storage.write_json(f"{folder}/{REPLACED_SHARDS}/{name_replaced_now()}", old_shards)
+    write_card(storage, folder, select_current_shards(storage, folder), num_codes)
 
 
 def _read_without(

@@ -26,7 +26,11 @@ from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table
-from nextscale.pipelines.stages.pack.dataset_card import SHARDS, write_card, write_table_card
+from nextscale.pipelines.stages.pack.dataset_card import (
+    select_current_shards,
+    write_card,
+    write_table_card,
+)
 from nextscale.pipelines.stages.pack.noise_variants import SHARED, TOKENIZER_METADATA
 from nextscale.pipelines.stages.pack.packed_versions import (
     find_outdated,
@@ -208,7 +212,8 @@ class PackTable(PackPhase, Table):
         )
         storage.write(f"{self.folder}/{METADATA}", metadata.to_json())
         write_provenance(storage, self, plan)
-        write_card(storage, self.folder, [SHARDS], metadata.num_codes)
+        shards = select_current_shards(storage, self.folder)
+        write_card(storage, self.folder, shards, metadata.num_codes)
         return metadata
 
     def _write_codebook(self, path: str) -> None:

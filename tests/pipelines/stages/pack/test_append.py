@@ -312,10 +312,11 @@ def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
         assert {*packed_ids(storage)} >= {*expected}
     # This run removes d000, or completes the interrupted removal.
     phase, _ = pack(1, 60, outdated="remove")
+    remove_unused(storage, record.table, 0, time.time() + 1)
 
     new_packs = open_packs(storage.path(record.table))
     assert packed_ids(storage) == expected
-    # The reader that was already open does not get d000 either.
+    # The old shard has expired, so the reader that was already open does not get d000 either.
     assert {*chain(*ids_of(old_packs, range(len(old_packs))))} == {*expected}
     assert list(find_errors(storage, phase, Counter())) == []
     assert new_packs.total("num_documents") == 59

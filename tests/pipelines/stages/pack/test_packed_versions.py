@@ -1,6 +1,7 @@
 """Appended packs only read the blocks that have changed, and find the same as a complete search."""
 
 import json
+import re
 from contextlib import suppress
 from dataclasses import replace
 
@@ -233,8 +234,9 @@ def test_growth_can_be_interrupted_before_each_write(pack, monkeypatch):
 
     # The first attempt to write each file is interrupted, and the run then starts again.
     def write_or_stop(self, path, data):
-        if path.startswith(TABLE) and "/_versions/" not in path and path not in interrupted_paths:
-            interrupted_paths.add(path)
+        name = re.sub(r"[0-9]{13}\.json", "", path)  # Each attempt has another time in this name.
+        if path.startswith(TABLE) and name not in interrupted_paths:
+            interrupted_paths.add(name)
             raise KeyboardInterrupt
         write(self, path, data)
 

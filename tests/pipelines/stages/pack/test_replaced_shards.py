@@ -1,0 +1,143 @@
+"""Replaced shards stay for the readers that have listed them, except in a takedown."""
+
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+import webdataset
+import yaml
+
+from nextscale import decode_documents
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.versions import remove_unused
+from nextscale.packing import index
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.stages.pack import purge_packs, write_packs, write_shards
+from nextscale.pipelines.stages.pack.spec import PackComponent
+from nextscale.pipelines.tools.workspace.forget.documents import find_documents
+from tests.pipelines.projects import command, save_image, save_recipe, select
+
+pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # webdataset's own
+TABLE = "packs/texts-256"
+DAY_S = 24 * 3600
+
+
+@pytest.fixture
+def storage(tmp_path):
+    return Storage(str(tmp_path))
+
+
+@pytest.fixture(params=["one index", "an index for each shard"])
+def pack(storage, token_table, monkeypatch, request):
+    """Packs a document for each letter, with up to four documents in a shard."""
+    monkeypatch.setattr(write_packs.PackTable, "_write_codebook", lambda *_: None)
+    for module in (write_packs, write_shards):
+        monkeypatch.setattr(module, "PACKS_PER_SHARD", 2)
+    if request.param != "one index":
+        monkeypatch.setattr(index, "MAX_FLAT_PACKS", 1)
+
+    def run(letters, outdated="remove"):
+        texts = {letter: ("text", [Text(np.arange(8))]) for letter in letters}
+        component = PackComponent("texts", token_table(storage, "texts-256", texts))
+        settings = (Packing(tokens_per_pack=24), Coefficients(1, 0, 0))
+        table = write_packs.PackTable(
+            "texts-256", (component,), *settings, append=True, outdated=outdated
+        )
+        table.materialize(storage)
+
+    return run
+
+
+def list_shards(folder):
+    """Return the shards that a new reader gets from the dataset card of a folder."""
+    header = next(yaml.safe_load_all(Path(folder, "README.md").read_text()))
+    patterns = header["configs"][0]["data_files"][0]["path"]
+    return [path for pattern in patterns for path in Path(folder).glob(pattern)]
+
+
+def read_ids(shards):
+    rows = webdataset.WebDataset(list(map(str, shards)), shardshuffle=False)
+    return "".join(sorted(document.doc_id for row in rows for document in decode_documents(row)))
+
+
+def stored_shards(storage):
+    return set(Path(storage.root).rglob("*.tar"))
+
+
+def forget(storage, sample):
+    folders = purge_packs.pack_folders(storage, TABLE)
+    purge_packs.purge_packs(storage, TABLE, folders, find_documents(storage, [sample]))
+
+
+@pytest.mark.parametrize("outdated", ["remove", "rebuild"])
+def test_shards_expire_seven_days_after_their_replacement(storage, pack, monkeypatch, outdated):
+    start_s = time.time()
+    read_clock = time.time
+
+    def set_day(day):
+        monkeypatch.setattr(time, "time", lambda: read_clock() + day * DAY_S)
+        remove_unused(storage, TABLE, 7, start_s + day * DAY_S)
+
+    pack("abcdefgh")
+    first = list_shards(storage.path(TABLE))
+    set_day(30)
+    pack("bcdefghi", outdated)
+    second = list_shards(storage.path(TABLE))
+    set_day(35)
+    pack("hi", outdated)
+    third = list_shards(storage.path(TABLE))
+
+    set_day(36)
+    assert [read_ids(shards) for shards in (first, second, third)] == ["abcdefgh", "bcdefghi", "hi"]
+    set_day(38)
+    assert stored_shards(storage) == {*second, *third}
+    set_day(43)
+    assert stored_shards(storage) == set(third)
+    assert not find_documents(storage, ["a", "b"])
+
+
+@pytest.mark.parametrize("letter", "ab", ids=["only in a replaced shard", "in a current shard"])
+def test_a_takedown_reaches_replaced_shards(storage, pack, letter):
+    pack("abc")
+    pack("bc")
+    remove_unused(storage, TABLE, 7, time.time())
+    forget(storage, letter)
+
+    assert letter not in read_ids(stored_shards(storage))
+    [folder] = purge_packs.pack_folders(storage, TABLE)
+    for card_folder in (TABLE, folder):
+        assert read_ids(list_shards(storage.path(card_folder))) == "bc".replace(letter, "")
+
+
+def test_a_takedown_keeps_the_replaced_shards_of_other_packs(storage, pack):
+    pack("ab")
+    listed = list_shards(storage.path(TABLE))
+    pack("bx")
+    forget(storage, "x")
+    assert read_ids(listed) == "ab"
+
+
+def test_a_stricter_rule_keeps_listed_shards_until_a_takedown(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for seed in range(4):
+        save_image(f"photos/{seed}.png", seed, 64, f"A pattern with the number {seed}.")
+    sections = {"documents": {"level": 64}, "tokenize": {}, "pack": {"outdated": "remove"}}
+    command("pack", save_recipe("photos", **sections))
+    [doc_id] = select(
+        "SELECT doc_id FROM documents, samples WHERE key = '0.png' AND sample_id IN sample_ids"
+    )
+    [folder] = Path("workspace/packs").iterdir()
+    listed = list_shards(folder)
+
+    rule = {"name": "later", "keep": "key >= '1'"}
+    recipe = save_recipe("photos", decide={"rules": [rule]}, **sections)
+    command("pack", recipe)
+    command("workspace", "gc", recipe)
+    assert doc_id in read_ids(listed)
+    assert doc_id not in read_ids(list_shards(folder))
+
+    command("forget", recipe, "--where", "key = '0.png'", "--verify")
+    assert doc_id not in read_ids(folder.rglob("*.tar"))
