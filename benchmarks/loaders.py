@@ -145,7 +145,8 @@ def prepare_energon(folder: str) -> Callable[..., Iterable[Any]]:
 
 
 def main(num_packs: int = 256, rounds: int = 5) -> None:
-    warnings.simplefilter("ignore")
+    warnings.simplefilter("ignore", UserWarning)
+    warnings.simplefilter("ignore", ResourceWarning)  # Some loaders do not close their files.
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory(dir=".") as folder:
         write_packs(Storage(folder), num_packs)

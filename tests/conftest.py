@@ -6,6 +6,7 @@ The tests run in several processes. All tests that use the Ray session share one
 import gc
 import itertools
 import json
+import logging
 import math
 import os
 import pickle
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import textwrap
 import time
+import warnings
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -243,11 +245,28 @@ def ray_session(s3_server: str) -> Iterator[None]:
         # Only pools with `num_gpus` use them, because each actor needs seconds to start.
         patch.setattr(cluster, "default_gpus", lambda: 0.0)
         patch.setattr(session, "is_ray_open", lambda: "ray_session" in _current_fixtures)
+        _fail_at_ray_deprecations(patch)
         with cluster.session(num_cpus=4):
             patch.delenv("RAY_OVERRIDE_RESOURCES")
             patch.delenv(STORE_WAIT)  # for tests of stores that do not answer
             _stop_log_monitor()
             yield
+
+
+def _fail_at_ray_deprecations(patch: pytest.MonkeyPatch) -> None:
+    """Turn Ray's deprecations into errors, including those that it only writes to a hidden log."""
+    from ray.util.annotations import RayDeprecationWarning
+
+    # The import of Ray adds a filter that would precede ours during the first test.
+    warnings.simplefilter("error", RayDeprecationWarning)
+    log_warning = logging.Logger.warning
+
+    def warn(logger: logging.Logger, message: object, *arguments: Any, **options: Any) -> None:
+        if logger.name.startswith("ray.") and "deprecated" in str(message):
+            warnings.warn(str(message), RayDeprecationWarning, stacklevel=2)
+        log_warning(logger, message, *arguments, **options)
+
+    patch.setattr(logging.Logger, "warning", warn)
 
 
 def _stop_log_monitor() -> None:

@@ -37,7 +37,7 @@ def process_group(num_threads: int | None = None) -> Iterator[Ranks]:
     if not torch.cuda.is_available():
         # Otherwise, DeepSpeed warns that it has to guess the accelerator.
         os.environ.setdefault("DS_ACCELERATOR", "cpu")
-    # In every step of ZeRO-3, DeepSpeed 0.19 calls functions that torch 2.14 has renamed.
+    # In every step of ZeRO-3, DeepSpeed 0.20 calls functions that torch 2.14 has renamed.
     warnings.filterwarnings("ignore", ".*(all_gather_into|reduce_scatter)_tensor", FutureWarning)
     import deepspeed
 

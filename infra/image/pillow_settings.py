@@ -53,12 +53,15 @@ def open_image(data: bytes) -> ImageFile.ImageFile:
 
 @contextmanager
 def _our_settings() -> Iterator[None]:
-    """Apply `_SETTINGS` and ignore warnings during the block, and then restore both."""
+    """Apply `_SETTINGS` and ignore warnings about images in the block, and then restore both."""
     previous_settings = [(module, name, getattr(module, name)) for module, name, _ in _SETTINGS]
     try:
         for module, name, value in _SETTINGS:
             setattr(module, name, value)
-        with warnings.catch_warnings(action="ignore"):
+        with warnings.catch_warnings():
+            # Pillow reports damaged and very large images with these categories.
+            warnings.simplefilter("ignore", UserWarning)
+            warnings.simplefilter("ignore", RuntimeWarning)
             yield
     finally:
         for module, name, value in previous_settings:
@@ -66,4 +69,4 @@ def _our_settings() -> Iterator[None]:
 
 
 decoding = SharedSettings(_our_settings)
-"""Applies our settings and ignores all warnings, while any thread is in ``with decoding:``."""
+"""Applies our settings and hides warnings about images, while a thread is in ``with decoding:``."""

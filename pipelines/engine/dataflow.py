@@ -203,6 +203,7 @@ def _without_empty_blocks(dataset: Any) -> Rows:
 def without_deprecation() -> Iterator[None]:
     """Hide Ray's deprecation warning about the retry options of ``map_batches``."""
     with warnings.catch_warnings():
-        # Ray 2.60 deprecates the limits for crashes, but does not have a replacement yet.
-        warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated")
+        # `max_retries` and `max_task_retries` have no replacement, so pyproject.toml excludes the
+        # versions of Ray without them.
+        warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated .* in Ray 2.64")
         yield

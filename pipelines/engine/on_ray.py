@@ -279,7 +279,7 @@ def _map_tasks(
         return dataset.map_batches(
             work,
             fn_args=(job,),
-            concurrency=max_workers,
+            compute=ray.data.TaskPoolStrategy(size=max_workers),
             num_cpus=sized.pool.num_cpus,
             memory=sized.memory_bytes or None,
             max_retries=max_retries,
@@ -300,13 +300,17 @@ def _map_actors(
 
     GPU stages need actors, because Ray ends the process of a GPU task after each call, which would
     reload the weights. ``counts`` has the minimum, maximum and initial number of actors.
+    Ray Data restarts an actor any number of times, so any number of rows may crash it.
     """
+    min_size, max_size, initial_size = counts
+    pool = ray.data.ActorPoolStrategy(
+        min_size=min_size, max_size=max_size, initial_size=initial_size
+    )
     with without_deprecation():
         return dataset.map_batches(
             Actor,
             fn_constructor_args=(work, job),
-            concurrency=counts,
-            max_restarts=-1,  # Any number of rows may crash the same actor.
+            compute=pool,
             max_task_retries=max_retries,
             batch_format="pyarrow",
             **options,
