@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError, StorageError
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import digest, hash_file
 from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
 from nextscale.pipelines.sources.formats.file_types import IMAGES
 from nextscale.pipelines.tools.export.examples import ExportJob, Inputs, Settings, read_examples
@@ -26,6 +26,7 @@ from nextscale.pipelines.tools.export.formats import WRITERS, ExportedRow, Shard
 EXPORTS = "exports"
 MARKER = "_export.json"  # It identifies a folder as our export, and is written first and last.
 _ELSEWHERE = f"{EXPORTS}/_elsewhere"  # It has a note for each export that was given an `output`.
+HASHES = f"{EXPORTS}/_hashes"  # See `_save_hashes`.
 
 # Files that match none of the patterns below belong to the user, such as a trainer's latents.
 _IMAGE = "|".join(sorted(IMAGES))
@@ -62,8 +63,29 @@ def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> 
         write_shard = WRITERS[inputs.settings.format]
         entries = write_shard(shard, read_examples(inputs, job))
         listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
+        if job.names:
+            _save_hashes(inputs.storage, export, listed)
         export.write_rows(f"{LISTS}/{job.list_name}", listed)
     return len(jobs)
+
+
+def _save_hashes(storage: Storage, export: Storage, listed: pa.Table) -> None:
+    """Store the hashes of a shard's images in the workspace, given the shard's list.
+
+    A file with its original name has no id. Once the export no longer has this file, a takedown
+    could not find the samples that were read from it.
+    """
+    rows = []
+    for entry in listed.select(["sample_id", "files"]).to_pylist():
+        image = export.read(entry["files"][0])
+        rows.append({"sample_id": entry["sample_id"], "content_hash": hash_file(image)})
+    if rows:
+        storage.write_rows(f"{HASHES}/{digest(repr(rows))}.parquet", pa.Table.from_pylist(rows))
+
+
+def list_hash_files(storage: Storage) -> list[str]:
+    """Return the files with the ``sample_id`` and ``content_hash`` of images in folder exports."""
+    return [f"{HASHES}/{name}" for name in storage.names(HASHES) if name.endswith(".parquet")]
 
 
 def is_export_file(path: str) -> bool:

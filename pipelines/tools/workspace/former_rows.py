@@ -11,7 +11,8 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import own_parquet_files, parquet_files
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import group_by_schema
-from nextscale.pipelines.tools.workspace.forget.stored import select_copied_ids
+from nextscale.pipelines.tools.workspace.forget.exported_copies import ORIGINS
+from nextscale.pipelines.tools.workspace.forget.stored import list_files, select_copied_ids
 
 _DOCUMENT_KINDS = frozenset({Tables.DOCUMENTS, Tables.FEATURES, Tables.TOKENS, Tables.PACKS})
 
@@ -53,6 +54,11 @@ def _collect_unused_ids(
     )
     document_tables = catalog.table_paths(storage, _DOCUMENT_KINDS)
     for _, ids in select_copied_ids(con, storage, document_tables):
+        con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")
+
+    # A takedown also needs a sample's former rows to reach what was read from its exports.
+    for files in list_files(storage, Tables.SAMPLES):
+        ids = f"SELECT unnest({ORIGINS}) FROM {scan_files(storage, files.paths)}"
         con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")
 
     other_tables = catalog.table_paths(storage, set(Tables) - _DOCUMENT_KINDS)

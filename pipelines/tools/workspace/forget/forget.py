@@ -56,6 +56,7 @@ from nextscale.pipelines.tools.workspace.forget.purge_exports import (
     ExportPurge,
     affected_exports,
     purge_exports,
+    purge_hashes,
 )
 from nextscale.pipelines.tools.workspace.forget.purge_tables import (
     affected_files,
@@ -243,6 +244,7 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
 
     forget(recipe, removal, places)
     purge_exports(storage, places.exports, removal.samples)
+    purge_hashes(storage, removal.samples, removal.hashes)
 
     # Once a verification has failed, only a successful one can finish the takedown.
     must_verify = request.verify or bool(removal.remains)

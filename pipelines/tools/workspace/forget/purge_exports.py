@@ -29,6 +29,7 @@ from nextscale.pipelines.tools.export.shards import (
     exports_elsewhere,
     is_export_file,
     list_exports,
+    list_hash_files,
     list_shard_lists,
     shard_of_file,
     shard_of_list,
@@ -119,6 +120,12 @@ def purge_exports(storage: Storage, purges: list[ExportPurge], sample_ids: froze
                 f"not reached: the export that was written to {export.root}, but cannot be found "
                 "now"
             )
+
+
+def purge_hashes(storage: Storage, sample_ids: frozenset[str], hashes: frozenset[str]) -> None:
+    """Remove samples and their contents from the workspace's hashes of exported images."""
+    wanted = {"sample_id": Ids(sample_ids), "content_hash": Ids(hashes)}
+    drop_rows(storage, find_rows(storage, list_hash_files(storage), wanted), wanted)
 
 
 def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:

@@ -22,7 +22,7 @@ from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import TRACES, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.pipelines.tools.export.formats import WRITERS
-from nextscale.pipelines.tools.export.shards import EXPORTS, is_export_file
+from nextscale.pipelines.tools.export.shards import EXPORTS, HASHES, is_export_file
 from nextscale.pipelines.tools.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.tools.reports.search import index
 
@@ -70,7 +70,7 @@ def _is_written_by_us(storage: Storage, version: Version) -> bool:
     # Our HTML reports in the workspace's root are recognised by their generator tag.
     if not subpath and path.endswith(".html"):
         return GENERATOR in read_start(storage, version, START_BYTES)
-    return path == PENDING or bool(_LEASE.fullmatch(path))
+    return path == PENDING or path.startswith(f"{HASHES}/") or bool(_LEASE.fullmatch(path))
 
 
 def _purge(storage: Storage, is_wanted: Callable[[Version], bool], start: str = "") -> int:

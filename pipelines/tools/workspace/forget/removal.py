@@ -1,6 +1,6 @@
 """Resolve a takedown request to its samples, and to everything that identifies them.
 
-    request ─► samples ─► their contents ─► all samples that have these contents ─► `Removal`
+    request ─► samples ─► their contents and exports ─► all samples that have these ─► `Removal`
 
 A `Removal` is stored until the takedown is finished.
 """
@@ -33,6 +33,11 @@ from nextscale.pipelines.tools.workspace.forget.documents import (
     find_copied_samples,
     find_documents,
     list_packed_sources,
+)
+from nextscale.pipelines.tools.workspace.forget.exported_copies import (
+    find_exported_copies,
+    find_exported_images,
+    find_origins,
 )
 from nextscale.pipelines.tools.workspace.forget.footage import find_removed_videos
 from nextscale.pipelines.tools.workspace.forget.stored import Stored, open_stored
@@ -143,13 +148,14 @@ def select_samples(
         holdings, replaced = _find_requested_contents(stored, matches, named.samples)
 
         chosen = requested - replaced
-        reach = _follow_contents(stored, chosen, replaced, holdings, with_shared_files=False)
+        reach = _follow_exports(stored, chosen, replaced, holdings, with_shared_files=False)
         near_duplicates = find_near_duplicates(stored, reach.blocked)
+        near_duplicates |= find_origins(stored, chosen) - reach.blocked
         if with_copies and (near_duplicates or reach.related):
             chosen |= near_duplicates
             for sample_holdings in find_contents(stored, near_duplicates).values():
                 holdings += present_contents(sample_holdings)
-            reach = _follow_contents(stored, chosen, replaced, holdings, with_shared_files=True)
+            reach = _follow_exports(stored, chosen, replaced, holdings, with_shared_files=True)
         unread = chosen - {holding.sample_id for holding in holdings if not holding.is_path}
         related = (near_duplicates | reach.related) - reach.blocked - replaced
 
@@ -237,6 +243,39 @@ def _find_requested_contents(
         else:  # The sample has had one content, or has left its source.
             holdings += known
     return holdings, frozenset(replaced)
+
+
+def _follow_exports(
+    stored: Stored,
+    chosen: frozenset[str],
+    replaced: frozenset[str],
+    holdings: list[Holding],
+    *,
+    with_shared_files: bool,
+) -> _Reach:
+    """Repeat `_follow_contents`, which has the same arguments, along each chain of exports."""
+    followed: frozenset[str] = frozenset()
+    while True:
+        reach = _follow_contents(
+            stored, chosen, replaced, holdings, with_shared_files=with_shared_files
+        )
+        origins = reach.blocked - followed
+        followed |= origins
+        copies = find_exported_copies(stored, origins)
+        exported = find_exported_images(stored.storage, origins)
+        # Only whole copies count, because an edit may have further inputs that are not meant.
+        for known in find_contents(stored, copies.present).values():
+            exported += [holding for holding in present_contents(known) if holding.is_whole]
+        # A sample that may return can have copies of its earlier content, which may return too.
+        cleared = copies.replaced.union(*find_exported_copies(stored, reach.cleared))
+
+        has_new_contents = any(holding.content not in reach.contents for holding in exported)
+        new_samples = (copies.present - reach.blocked) | (cleared - reach.blocked - reach.cleared)
+        if not has_new_contents and not new_samples:
+            return reach
+        chosen |= copies.present
+        replaced |= cleared
+        holdings = [*holdings, *exported]
 
 
 def _follow_contents(
