@@ -1,9 +1,10 @@
 """Remove files of a workspace that no version of a table uses any more.
 
 Earlier versions of a table stay for some days after they have been replaced, because queries and
-training runs may still read them. Unfinished work of a killed run stays as long, so that it can be
-resumed. If recipes with other settings use the same table, their versions stay as long as their
-datasets. Packs that were trained on stay until the user releases them (see `pins`).
+training runs may still read them. If recipes with other settings use the same table, their versions
+stay as long as their datasets. Packs that were trained on stay until the user releases them (see
+`pins`). A file that no record lists is the *unfinished work* of a stopped run, and stays until the
+user asks to remove it. Code that deletes a record must therefore also delete its files.
 
 Hold `leases.lock_workspace` from listing unused files until they are removed, because a run would
 use the files that it finds.
@@ -13,6 +14,7 @@ import re
 import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any, NamedTuple
 
 import pyarrow.compute as pc
@@ -24,15 +26,16 @@ from nextscale.infra.store.part_files import SUFFIX, without_media
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import answer_files, leases
 from nextscale.infra.tables.former_samples import FORMER, save_former_rows
-from nextscale.infra.tables.names import DRAWS, OUTDATED, PINS, REPLACED_SHARDS, Tables
+from nextscale.infra.tables.names import DRAWS, OUTDATED, PINS, REPLACED_SHARDS, Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file, own_files
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import load_record, replaced_unix_s
+from nextscale.infra.tables.records import TableRecord, load_record, replaced_unix_s, runs_of
 
 KEEP_DAYS = 7.0
 RETENTION = "retention"
 """The folder with the `keep_versions_days` of each dataset, for runs of other recipes and `gc`."""
 _DAY_S = 24 * 3600
+_BEFORE_DECISIONS = list(Tables)[: list(Tables).index(Tables.DECISIONS)]
 
 
 class Unused(NamedTuple):
@@ -63,7 +66,13 @@ def remove_expired(storage: Storage, tables: Iterable[str]) -> None:
 
 
 def unused_files(
-    storage: Storage, table: str, keep_days: float, now_s: float, released: Collection[str] = ()
+    storage: Storage,
+    table: str,
+    keep_days: float,
+    now_s: float,
+    released: Collection[str] = (),
+    *,
+    with_unfinished: bool = False,
 ) -> Iterator[Unused]:
     """Yield the files of a table that have been unused for at least ``keep_days`` days.
 
@@ -74,15 +83,19 @@ def unused_files(
     Args:
         storage: The workspace.
         table: The table's name.
-        keep_days: How long replaced versions and unfinished work are kept.
+        keep_days: How long replaced versions are kept.
         now_s: The current Unix time, in seconds.
         released: The paths of pins (files that protect the packs of a training run) to ignore.
-            The caller removes them first.
+            The caller removes them before the files.
+        with_unfinished: Whether the work of stopped runs also expires after ``keep_days``.
     """
     if leases.is_held(storage, leases.trainers_of(table)):
         return
     oldest_s = now_s - keep_days * _DAY_S
     used = _used_names(storage, table, oldest_s, released)
+    if not with_unfinished:
+        used |= _undecided_names(storage, table)
+    recorded = _recorded_names(storage, table)
 
     files = _own_files(storage, table)
     files.reverse()  # This puts `.rows` before `.pq`.
@@ -93,11 +106,12 @@ def unused_files(
     last_work_s = max((time_s for path, _, time_s in files if "/_units/" in path), default=0.0)
     for path, size_bytes, modified_s in files:
         name = path.removeprefix(f"{table}/")
-        top_folder = name.partition("/")[0]
-        is_used = name in used or top_folder in used
+        if _is_among(name, used):
+            continue
         if name.startswith(("_units/", "_state/")):
             modified_s = max(modified_s, last_work_s)
-        if not is_used and modified_s < oldest_s:
+        may_expire = with_unfinished or TEMPORARY.search(path)
+        if _is_among(name, recorded) or (may_expire and modified_s < oldest_s):
             yield Unused(path, size_bytes)
 
     if Tables.PACKS.includes(table):
@@ -128,6 +142,56 @@ def _expired_in_packs(
         yield from own_files(storage, f"{folder}/{OUTDATED}")
 
 
+def unfinished_work(storage: Storage, table: str) -> list[tuple[str, int, float]]:
+    """Return path, size in bytes and modification time of the files that stopped runs can use."""
+    recorded = _recorded_names(storage, table)
+    files = (file for file in _own_files(storage, table) if not TEMPORARY.search(file[0]))
+    return [file for file in files if not _is_among(file[0].removeprefix(f"{table}/"), recorded)]
+
+
+def files_only_in(storage: Storage, table: str, deleted: Iterable[TableRecord]) -> list[Unused]:
+    """Return the files of records that were deleted, unless the table's other records list them."""
+    names = {name for record in deleted for name in _files_of(asdict(record))}
+    if not names:
+        return []
+    names -= _recorded_names(storage, table)
+    files = reversed(_own_files(storage, table))  # This puts `.rows` before `.pq`.
+    return [
+        Unused(path, size) for path, size, _ in files if path.removeprefix(f"{table}/") in names
+    ]
+
+
+def _is_among(name: str, names: set[str]) -> bool:
+    """Return whether ``names`` has a file of a table, or its top folder."""
+    return name in names or name.partition("/")[0] in names
+
+
+def _recorded_names(storage: Storage, table: str) -> set[str]:
+    """Return the records of a table and all that they list, whether they have expired or not."""
+    return _used_names(storage, table, oldest_s=0, released=()) | {"_complete.json"}
+
+
+def _undecided_names(storage: Storage, table: str) -> set[str]:
+    """Return the variants of a shared table whose run has stopped before its decisions.
+
+    No later table refers to such a variant yet. The result also has the variants' files.
+    """
+    names: set[str] = set()
+    if parse_table(table).kind not in _BEFORE_DECISIONS:
+        return names
+    for name in storage.names(f"{table}/_settings"):
+        record = storage.read_json(f"{table}/_settings/{name}")
+        for end_s, run in runs_of(storage, table):
+            if run["fingerprint"] != record["fingerprint"]:
+                continue
+            decisions = Tables.DECISIONS.of(run["dataset"])
+            decided_s, _ = next(runs_of(storage, decisions), (0.0, None))
+            if run["dataset"] and decided_s < end_s:
+                names |= {f"_settings/{name}", *_files_of(record)}
+            break
+    return names
+
+
 def _is_archived_record(path: str) -> bool:
     """Return whether a file is the record of a replaced version, or of other settings."""
     parent_folder = path.split("/")[-2]
@@ -148,16 +212,19 @@ def _used_names(
         record = storage.read_json(f"{table}/_table.json")
         used |= {"_table.json", "_complete.json", *_files_of(record)}
 
-    for name in storage.names(f"{table}/_versions"):
-        if replaced_unix_s(name) >= oldest_s:
-            record = storage.read_json(f"{table}/_versions/{name}")
-            used |= {f"_versions/{name}", *_files_of(record)}
-
+    variants = []
     for path, _, modified_s in storage.ages(f"{table}/_settings"):
         name = path.removeprefix(f"{table}/")
         is_record = name.endswith(".json")  # A killed run may have left a temporary file.
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
-            used |= {name, *_files_of(storage.read_json(path))}
+            variants.append(storage.read_json(path))
+            used |= {name, *_files_of(variants[-1])}
+
+    for name in storage.names(f"{table}/_versions"):
+        record = storage.read_json(f"{table}/_versions/{name}")
+        # A variant's record may be overwritten, and its files must then expire with this copy.
+        if replaced_unix_s(name) >= oldest_s or record in variants:
+            used |= {f"_versions/{name}", *_files_of(record)}
 
     # These folders outlive all versions: the former rows that takedowns need, the records of packs
     # that were trained on, and the random numbers of the validation split.

@@ -158,7 +158,8 @@ def gc(
         float | None,
         option(
             "Keep the table versions that were replaced within this many days (default: the "
-            "longest `keep_versions_days` among the workspace's datasets)."
+            "longest `keep_versions_days` among the workspace's datasets). Only this option also "
+            "removes the unfinished work of runs that have stopped before that time."
         ),
     ] = None,
     release: Annotated[

@@ -5,8 +5,12 @@ in a single run.
 """
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.part_files import SUFFIX
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.versions import unfinished_work
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -29,7 +33,8 @@ def compact_dataset(
         name: The recipe's file or name, as for `run`.
 
     Raises:
-        ConfigError: The dataset was never curated, or a run would discard expensive results.
+        ConfigError: The dataset was never curated, or expensive results or the work of another
+            recipe's stopped run would be discarded.
     """
     # This only checks that the dataset has been curated.
     load_existing(
@@ -48,6 +53,9 @@ def compact_dataset(
         protect_results(recipe.storage, check(recipe).outdated)
         with open_session([recipe], ray_address, num_cpus):
             upgrade_workspace(recipe.storage)
+            # A stopped run finds its work by the names of the parts, which compaction changes.
+            if _find_stopped_table(recipe.storage):
+                run(recipe, last_step, name=name)
             _compact_sources(recipe)
             return run(recipe, last_step, name=name)
     except ConfirmationError as error:
@@ -58,7 +66,27 @@ def compact_dataset(
 
 def _compact_sources(recipe: Recipe) -> None:
     """Merge the parts of the tables that index a source. A run then updates the later tables."""
+    table = _find_stopped_table(recipe.storage)
+    if table:
+        raise ConfigError(
+            f"compaction would discard the work of a stopped run in {table}: finish that run, "
+            "or remove its work with `nextscale workspace gc --days 0`"
+        )
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
             for kind in (recipe.index_kind(source), Tables.ARCHIVES):
                 compact(recipe.storage, source, kind.of(source.name))
+
+
+def _find_stopped_table(storage: Storage) -> str | None:
+    """Return a table with unfinished rows that are not older than its latest version, if any."""
+    for table in catalog.table_paths(storage, set(Tables) - {Tables.PACKS}):
+        work = unfinished_work(storage, table)
+        written_s = [unix_s for path, _, unix_s in work if path.endswith(SUFFIX)]
+        if not written_s:
+            continue
+        record = f"{table}/_table.json"
+        finished_s = [unix_s for path, _, unix_s in storage.ages(table) if path == record]
+        if max(written_s) >= max(finished_s, default=0):
+            return table
+    return None

@@ -1,8 +1,9 @@
-"""Remove earlier versions of tables, and unfinished work of killed runs."""
+"""Remove earlier versions of tables, and on request the unfinished work of stopped runs."""
 
 import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -15,6 +16,7 @@ from nextscale.infra.tables.versions import (
     KEEP_DAYS,
     load_keep_days,
     remove_files,
+    unfinished_work,
     unused_files,
     unused_media,
     unused_summaries,
@@ -37,7 +39,8 @@ def collect_garbage(
     Args:
         place: The workspace's folder or S3 prefix, or a recipe that uses it.
         days: Table versions that were replaced within this many days are kept. The default is the
-            longest `keep_versions_days` of the workspace's datasets.
+            longest `keep_versions_days` of the workspace's datasets. Only a given number also
+            removes the older work of stopped runs.
         dry_run: Whether to only report what would be deleted.
         release: The output folders of training runs that no longer need their packs. Packs that
             were trained on are kept until all their runs are released.
@@ -47,12 +50,15 @@ def collect_garbage(
         WorkspaceBusyError: A run is using the workspace.
     """
     storage = open_workspace(place)
+    has_days = days is not None
     days = keep_days(storage, place) if days is None else days
-    if dry_run:
-        return list(_collect(storage, days, release, is_dry_run=True))
-    upgrade_workspace(storage)
-    with leases.lock_workspace(storage):
-        return list(_collect(storage, days, release, is_dry_run=False))
+    if not dry_run:
+        upgrade_workspace(storage)
+    with nullcontext() if dry_run else leases.lock_workspace(storage):
+        lines = list(_collect(storage, days, release, is_dry_run=dry_run, with_unfinished=has_days))
+        if not has_days:
+            lines += _describe_unfinished_work(storage)
+    return lines
 
 
 def keep_days(storage: Storage, place: str) -> float:
@@ -69,7 +75,12 @@ def keep_days(storage: Storage, place: str) -> float:
 
 
 def _collect(
-    storage: Storage, days: float, release: Sequence[str], *, is_dry_run: bool
+    storage: Storage,
+    days: float,
+    release: Sequence[str],
+    *,
+    is_dry_run: bool,
+    with_unfinished: bool,
 ) -> Iterator[str]:
     """Delete unused files, unless this is a dry run, and yield report lines with their sizes.
 
@@ -82,13 +93,19 @@ def _collect(
     for table in tables:
         run_by_pin.update(list_pins(storage, table))
     released = _select_pins(storage, run_by_pin, release)
+    # The files of a released pin are only known while the pin exists.
+    unused = {
+        table: list(
+            unused_files(storage, table, days, now_s, released, with_unfinished=with_unfinished)
+        )
+        for table in tables
+    }
     if released and not is_dry_run:
         for path in released:
             traces.remove_trace(storage, run_by_pin[path])  # A trace needs the plan of its packs.
             storage.remove(path)
         write_catalog(storage)
 
-    unused = {table: list(unused_files(storage, table, days, now_s, released)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
     unused["summaries"] = list(unused_summaries(storage))
 
@@ -113,6 +130,17 @@ def _collect(
         yield (
             "kept: replaced packs that a run was trained on. If you will not resume it, "
             f"add --release {shlex.quote(run)}"
+        )
+
+
+def _describe_unfinished_work(storage: Storage) -> Iterator[str]:
+    """Yield a line with the size of the work that stopped runs have left, if there is any."""
+    tables = catalog.table_paths(storage)
+    sizes = [size for table in tables for _, size, _ in unfinished_work(storage, table)]
+    if sizes:
+        yield (
+            f"kept: {sum(sizes) / MEGABYTE:,.1f} MB of unfinished work of stopped runs. If you "
+            "will not resume them, add --days 0"
         )
 
 

@@ -2,6 +2,7 @@
 
 import os
 import time
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -59,15 +60,13 @@ def test_files_of_old_versions_are_removed_only_after_the_retention_period(tmp_p
     all_files = names(storage)
     # With a retention period of 7 days, nothing has expired after 6 days.
     assert not list(unused_files(storage, "samples/s", 7, now_s + 6 * DAY_S))
-    # The first version was replaced more than 7 days ago, and a run was killed before that.
+    # The first version was replaced more than 7 days ago. The work of the killed run stays.
     # The result counts bytes: each file has 5, and the old record is removed too.
     assert remove_unused(storage, "samples/s", 7, now_s + 8 * DAY_S) > 5 * 5
     removed_files = {
         "a-00000-0123456789ab.pq",
         "a-00000-0123456789ab.rows",
         "_files/1.pq",
-        "c-00000-0123456789ab.pq",
-        "_units/x/0.pq",
     }
     removed_files |= {
         "_without_media/a-00000-0123456789ab.pq",
@@ -90,9 +89,8 @@ def test_new_files_of_a_run_in_progress_are_kept(tmp_path: Path) -> None:
     past_s = time.time() - 9 * DAY_S
     for name in ("a-00000-0123456789ab.pq", "old-00000-0123456789ab.pq"):
         os.utime(tmp_path / "samples/s" / name, (past_s, past_s))
-    assert [file.path for file in unused_files(storage, "samples/s", 7, time.time())] == [
-        "samples/s/old-00000-0123456789ab.pq"
-    ]
+    unused = unused_files(storage, "samples/s", 7, time.time(), with_unfinished=True)
+    assert [file.path for file in unused] == ["samples/s/old-00000-0123456789ab.pq"]
 
 
 def test_a_folder_of_packs_is_kept_as_a_whole_if_its_index_is_used(tmp_path: Path) -> None:
@@ -105,7 +103,7 @@ def test_a_folder_of_packs_is_kept_as_a_whole_if_its_index_is_used(tmp_path: Pat
     )
     records.save_record(storage, record("v-111111111111/index.pq"))
     # With a retention period of 0 days, every unused file has expired.
-    unused = unused_files(storage, "samples/s", 0, time.time() + 1)
+    unused = unused_files(storage, "samples/s", 0, time.time() + 1, with_unfinished=True)
     assert [file.path for file in unused] == ["samples/s/v-222222222222/shard-000000.tar"]
 
 
@@ -140,10 +138,11 @@ def test_gc_uses_the_longest_retention_period_of_all_datasets(tmp_path: Path, ca
         "sources: [{name: s, kind: folder, path: photos}]}"
     )
     write(storage, "old-00000-0123456789ab.pq")
-    past_s = time.time() - 30 * DAY_S
-    os.utime(storage.path("samples/s/old-00000-0123456789ab.pq"), (past_s, past_s))
+    replaced_ms = int((time.time() - 30 * DAY_S) * 1000)
+    old_record = asdict(record("old-00000-0123456789ab.pq"))
+    storage.write_json(f"samples/s/_versions/{replaced_ms}.json", old_record)
 
-    # The file is 30 days old, and the dataset a keeps versions for 90 days.
+    # The file was replaced 30 days ago, and the dataset a keeps versions for 90 days.
     assert main(["workspace", "gc", "-w", str(recipe)]) == 0
     # A run stores its dataset's period in the workspace, and the longest period applies.
     save_keep_days(storage, "a", 90)
@@ -173,5 +172,6 @@ def test_the_files_of_unfinished_work_are_removed_together(tmp_path: Path) -> No
     for file in old_files:
         os.utime(storage.path(f"samples/s/{file}"), (0, now_s - 8 * DAY_S))
     # Two files are older than 7 days, but they are kept as long as the third one is recent.
-    assert not list(unused_files(storage, "samples/s", 7, now_s))
-    assert len(list(unused_files(storage, "samples/s", 7, now_s + 8 * DAY_S))) == 3
+    assert not list(unused_files(storage, "samples/s", 7, now_s, with_unfinished=True))
+    later_s = now_s + 8 * DAY_S
+    assert len(list(unused_files(storage, "samples/s", 7, later_s, with_unfinished=True))) == 3

@@ -15,6 +15,7 @@ from nextscale.infra.tables.former_samples import save_former_rows
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.versions import files_only_in, remove_files
 from nextscale.pipelines.engine.id_search import (
     Ids,
     Rows,
@@ -121,10 +122,12 @@ def purge_table(
             storage.write_json(path, asdict(purged))
 
     # Delete the records of earlier versions that refer to an affected file.
+    deleted = []
     for path, record in versions.items():
         files = {*record.paths(), *record.metadata.get("files", [])}
         if path not in current and files.intersection(affected):
             storage.remove(path)
+            deleted.append(record)
 
     # Later takedowns need the other samples' rows in the files that are deleted as a whole.
     save_former_rows(storage, table, affected.keys() - part_changes.keys(), removal.samples)
@@ -135,6 +138,10 @@ def purge_table(
         replacements[path] = None
     for path, changes in part_changes.items():
         replacements[path] = f"{table}/{changes['file']}"
+
+    # Without a record, the other files of the deleted versions would never expire.
+    unlisted = files_only_in(storage, table, deleted)
+    remove_files(storage, table, [file for file in unlisted if file.path not in replacements])
     return replacements
 
 
