@@ -20,13 +20,15 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import OVERRIDE, OVERRIDES, digest
-from nextscale.infra.sql import databases
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import leases, records
+from nextscale.infra.tables import forgotten, leases, records
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.engine.id_search import Ids, read_matches
 from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -37,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 HEADER = ["sample", "decision", "caption"]
 MAX_WARNINGS = 20
+MAX_LOST_LABELS = 5  # After a move, all labels may have lost their samples.
 _UNSTABLE_ID = (
     "is one of several rows with the same key, and may be another one in another workspace: write "
     "KEY#CAPTION instead"
@@ -100,7 +103,7 @@ class OverridesTable(DriverTable):
         return digest(samples, repr(self.labels), repr(self.lines), *origins)
 
     def write(self, storage: Storage) -> TableRecord:
-        """Find the overridden samples, write them, and warn about the file's unusable lines."""
+        """Find the overridden samples, write them, and warn about the unusable overrides."""
         names = {*self.labels, *(line.sample for line in self.lines)}
         matches = _find_samples(storage, self.parts, names)
         overrides = {matches[id_][0]: label for id_, label in self.labels.items() if matches[id_]}
@@ -134,10 +137,12 @@ class OverridesTable(DriverTable):
         metadata = {"problems": problems, "has_captions": has_captions}
         record = TableRecord(self.table, self.fingerprint, "", "sample_id", parts, metadata)
         self._log_problems(record)
+        self._log_lost_labels(storage, record)
         return record
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
         self._log_problems(old)
+        self._log_lost_labels(storage, old)
         return old
 
     def _log_problems(self, record: TableRecord) -> None:
@@ -147,6 +152,30 @@ class OverridesTable(DriverTable):
             logger.warning(f"  {self.file}, line {line.number}: `{line.sample}` {problem}")
         if len(problems) > MAX_WARNINGS:
             logger.warning(f"  {self.file} has {len(problems) - MAX_WARNINGS:,} more such lines")
+
+    def _log_lost_labels(self, storage: Storage, record: TableRecord) -> None:
+        """Warn about the labels that the table lacks, because their sample no longer exists."""
+        lost = set(self.labels)
+        for path, part in zip(record.paths(), record.parts, strict=True):
+            if lost and part.num_rows:
+                lost -= set(storage.read_table(path, ["sample_id"])["sample_id"].to_pylist())
+        lost -= forgotten.find(storage, lost)
+        if not lost:
+            return
+
+        logger.warning(
+            f"  {len(lost):,} overrides from `explore` or Python have lost their sample, and are "
+            "ignored: repeat them if it has a new key, and remove them with `undo(ID)` in Python"
+        )
+        shown = sorted(lost)[:MAX_LOST_LABELS]
+        keys = _find_former_keys(storage, self.inputs, shown)
+        for id_ in shown:
+            label = self.labels[id_]
+            decision = "recaption" if label.caption else "keep" if label.keep else "drop"
+            former_key = f", which had the key `{keys[id_]}`" if id_ in keys else ""
+            logger.warning(f"    {decision} {id_}{former_key}")
+        if len(lost) > len(shown):
+            logger.warning(f"    and {len(lost) - len(shown):,} more")
 
 
 def update_overrides(
@@ -196,10 +225,14 @@ def save_overrides(
     decided = snapshot.decided(storage, recipe.dataset, recipe.sources)
     with leases.use_workspace(storage):
         matches = _find_samples(storage, [part.place for part in decided.parts], set(samples))
+        # The override of a sample that no longer exists can still be removed by its id.
+        removable = load_override_labels(recipe) if keep is None else {}
         values = {}
         for name in samples:
             if len(matches[name]) == 1:
                 values[matches[name][0].sample_id] = keep
+            elif name in removable:
+                values[name] = None
             else:
                 logger.warning(f"`{name}` {_describe_mismatch(matches[name])}")
         save_labels(storage, recipe.dataset, OVERRIDE, values, caption)
@@ -269,6 +302,20 @@ def _find_samples(
         for name in {sample_id, key, captioned_key} & names:
             matches[name].append(Match(sample_id, parts[file_index].origin, has_repeated_key))
     return matches
+
+
+def _find_former_keys(
+    storage: Storage, current: Sequence[TableRecord], ids: Collection[str]
+) -> dict[str, str]:
+    """Return the keys of samples that the tables ``current`` no longer have, by sample id."""
+    paths: set[str] = set()
+    for table in catalog.table_paths(storage, {Tables.SAMPLES}):
+        paths.update(own_parquet_files(storage, table))
+    for record in current:
+        paths.difference_update(record.paths())
+    wanted = {"sample_id": Ids(frozenset(ids))}
+    rows = read_matches(storage, sorted(paths), wanted, ["sample_id", "key"])
+    return {row["sample_id"]: row["key"] for row in rows}
 
 
 def _describe_mismatch(matches: Sequence[Match]) -> str:

@@ -1,6 +1,7 @@
 """People's overrides, from a file and from Python, where they meet other features."""
 
 import hashlib
+import re
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -17,6 +18,7 @@ from nextscale.infra.tables.records import load_record, runs_of
 from nextscale.pipelines.summary import counts
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from tests.chat_server import chat_server, completion
 from tests.pipelines.tools.workspace.forget.test_places import MODALITIES, add_image, write_recipe
 from tests.scenes import query
@@ -252,3 +254,30 @@ def test_doubtful_decisions_are_those_that_a_small_change_would_reverse():
     # `a` is at the cut-off of `wide`, and `b` to `e` are 5, 10, 20 and 99 pixels from a limit. No
     # change of a number would keep `f`.
     assert [tile.preview.key[0] for tile in tiles] == list("abcdef")
+
+
+def test_each_run_names_the_overrides_that_have_lost_their_sample(capsys):
+    def warnings_of_run():
+        capsys.readouterr()
+        dataset.curate()
+        return "\n".join(re.findall(".*(?:have lost|had the key).*", capsys.readouterr().err))
+
+    dataset = open_images("abcd")
+    dataset.curate()
+    dataset.drop("a.png", "b.png", "c.png")
+    assert not warnings_of_run()
+
+    # One image moves, and another one is taken down. The old version of `samples` then expires.
+    Path("data/moved").mkdir()
+    Path("data/a.png").rename("data/moved/a.png")
+    assert forget_samples(dataset.recipe, Request(where="key = 'b.png'"))
+    first_warnings = warnings_of_run()
+    lost_id = sample_id("s", "a.png")
+    assert "1 overrides" in first_warnings
+    assert f"drop {lost_id}, which had the key `a.png`" in first_warnings
+    assert main(["workspace", "gc", "-w", dataset.recipe.workspace, "--days", "0"]) == 0
+    assert warnings_of_run() == first_warnings
+
+    dataset.undo(lost_id)
+    assert not warnings_of_run()
+    assert curate(dataset)["c"] == DROPPED
