@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from nextscale.operators.image.clarity import Clarity
-from nextscale.pipelines import images
+from nextscale.pipelines.decisions.decide import Decision
 from tests.pipelines.projects import HASHES, command, save_image, save_recipe
 
 DAY_S = 24 * 3600
@@ -99,13 +99,14 @@ def test_the_run_of_another_recipe_keeps_the_work_in_a_shared_table(clarity):
 
 def test_a_finished_table_of_a_stopped_run_stays_after_another_recipe_has_replaced_it(clarity):
     recipe = write_recipe()
-    with patch.object(images, "deduplicate", side_effect=StoppedError), pytest.raises(StoppedError):
+    with patch.object(Decision, "update", side_effect=StoppedError), pytest.raises(StoppedError):
         command("curate", recipe)
+    assert clarity.num_rows == 10
     command("curate", write_recipe("other", operators=["colour"]))
     let_days_pass(8)
     command("workspace", "gc", recipe)
     command("curate", recipe)
-    assert clarity.num_rows == 10  # These rows are all from the first run.
+    assert clarity.num_rows == 10
 
 
 def test_compaction_finishes_a_stopped_run_first(clarity):
