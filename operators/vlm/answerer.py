@@ -19,6 +19,7 @@ from nextscale.operators.vlm.stored_answers import (
     AnswerKey,
     StoredAnswers,
     select_answers,
+    without_discarded,
 )
 
 
@@ -111,8 +112,8 @@ class Answerer:
             self._open |= {question.key: futures[question.key] for question, _ in new}
 
         for number, item in enumerate(new):
-            # An earlier answer to this question was truncated or has been discarded.
-            is_hard = item.sample_id in retried_ids or bool(histories.get(item.question.key))
+            was_truncated = bool(without_discarded(histories.get(item.question.key, ())))
+            is_hard = was_truncated or item.sample_id in retried_ids
             try:
                 self._save_if_due()
                 self._send(item, futures[item.question.key], is_hard=is_hard)

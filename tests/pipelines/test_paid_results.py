@@ -303,6 +303,16 @@ def test_a_retry_replaces_a_bad_answer_that_another_name_has_paid_for(server):
     assert select("SELECT DISTINCT len(checks) FROM captions") == [0]
 
 
+def test_a_run_stops_again_until_its_server_gives_usable_answers(server):
+    write_tar("crawl/0.tar", range(50))
+    server.finish_reason = "length"
+    for _ in range(2):
+        assert "answers in a row are unusable" in curate(server, status=2)
+    server.finish_reason = "stop"
+    curate(server)
+    assert select("SELECT DISTINCT len(checks), engine FROM captions") == [(0, "openai")]
+
+
 def test_a_damaged_file_gives_one_line_and_stops_no_command(server):
     for number in range(2):
         write_tar(f"crawl/{number}.tar", range(4 * number, 4 * number + 3 + number))

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables, parse_table, stage_of
 from nextscale.infra.tables.records import load_record
@@ -85,8 +86,8 @@ def _owner_lines(
 ) -> Iterator[str]:
     """Yield who holds each lease, with the progress of the tables that are not in the graph."""
     in_graph = {state.table for state in states}
-    # The lease of the whole run has no progress, so it is only shown between two tables.
-    table_leases = [lease for lease in leases if lease.table != RUN]
+    # The leases of a run and its questions have no progress, and are only shown between tables.
+    table_leases = [lease for lease in leases if lease.table not in (RUN, ANSWERS)]
     for lease in table_leases or leases:
         silence = ""
         if times_seen[lease] > MAX_SILENT_POLLS:

@@ -344,11 +344,10 @@ def _read_names(path: str) -> list[str]:
 def find_places(storage: Storage, removal: Removal) -> Places:
     """Find the table rows, answers, downloads, exports and other files that a takedown affects."""
     tables = (table for table in catalog.table_paths(storage) if not Tables.PACKS.includes(table))
-    answers = affected_answers(storage, removal)
     return Places(
         rows={table: affected_files(storage, table, removal) for table in tables},
-        answers=answers,
-        downloads=affected_downloads(storage, removal, answers),
+        answers=affected_answers(storage, removal),
+        downloads=affected_downloads(storage, removal),
         exports=list(affected_exports(storage, removal.samples)),
         others=dict(_derived_files(storage)),
     )

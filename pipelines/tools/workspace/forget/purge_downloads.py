@@ -2,18 +2,13 @@
 
 from collections.abc import Iterator, Mapping
 
-import numpy as np
-import pyarrow as pa
-
 from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import answer_files
-from nextscale.infra.tables.answer_files import GENERATED_IMAGE, AnswerFile
+from nextscale.infra.tables.answer_files import list_readable
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import is_own_file, parquet_files
-from nextscale.pipelines.engine.id_search import Rows, other_rows
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.tools.workspace.forget.removal import Removal
 
@@ -21,9 +16,7 @@ Ranges = list[list[int]]
 """The byte offset and length of each image in a file of downloads."""
 
 
-def affected_downloads(
-    storage: Storage, removal: Removal, removed_answers: Mapping[AnswerFile, Rows]
-) -> dict[str, Ranges]:
+def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
     """Return the download files with bytes to erase, each with the byte ranges that must stay.
 
     A file holds many images, and only those of the remaining samples and paid results stay. An
@@ -32,7 +25,7 @@ def affected_downloads(
     """
     sizes = {path: size for path, size, _ in storage.find("media") if is_own_file(path)}
     with_gaps: dict[str, Ranges] = {}
-    for uri, used_ranges in _list_used(storage, removal, removed_answers) if sizes else ():
+    for uri, used_ranges in _list_used(storage, removal) if sizes else ():
         path = uri.removeprefix(WORKSPACE)
         file_bytes = sizes.pop(path, 0)  # Only unused files remain in `sizes`.
         if file_bytes > sum(length for _, length in used_ranges):
@@ -49,35 +42,37 @@ def affected_downloads(
     return affected
 
 
-def _list_used(
-    storage: Storage, removal: Removal, removed_answers: Mapping[AnswerFile, Rows]
-) -> Iterator[tuple[str, Ranges]]:
+def _list_used(storage: Storage, removal: Removal) -> Iterator[tuple[str, Ranges]]:
     """Yield the URI of each file with images that stay, and their ranges."""
-    selects = ['SELECT uri, "offset", length FROM generated']
-    files = parquet_files(storage, Tables.SAMPLES, "downloads")
-    if files:
+    selects = []
+    samples = parquet_files(storage, Tables.SAMPLES, "downloads")
+    if samples:
+        rows = scan_files(storage, samples, by_name=True)
+        selects.append(f"SELECT sample_id, unnest(downloads) AS image FROM {rows}")
+    answers = list_readable(storage, ["sample_id", "content_hashes", "image"])
+    if answers:
         selects.append(f"""
-            SELECT uri, "offset", length FROM (
-                SELECT unnest(downloads, recursive := true)
-                FROM {scan_files(storage, files, by_name=True)}
-                WHERE sample_id NOT IN (FROM removed)
-            )
+            SELECT sample_id, image FROM {scan_files(storage, answers)} WHERE image IS NOT NULL
+                AND NOT list_has_any(content_hashes, (SELECT hashes FROM removal))
         """)
-    generated = [pa.Table.from_struct_array(pa.array([], GENERATED_IMAGE))]
-    for file in answer_files.list_files(storage):
-        if answer_files.is_readable(storage, file, ["image"]):
-            images = storage.read_table(file.path, ["image"])["image"]
-            is_kept = other_rows(len(images), removed_answers.get(file, np.zeros(0, np.int64)))
-            kept = images.filter(is_kept).drop_null().combine_chunks()
-            generated.append(pa.Table.from_struct_array(kept))
+    if not selects:
+        return
 
+    ranges = [
+        f'SELECT sample_id, image.uri, [image."offset", image.length] AS bytes FROM ({select})'
+        for select in selects
+    ]
     with databases.borrow(storage) as con:
-        con.register("generated", pa.concat_tables(generated))
-        con.register("removed", pa.table({"id": pa.array(sorted(removal.samples), pa.string())}))
-        used = con.execute(f"""
-            SELECT uri, list(DISTINCT ["offset", length]) FROM ({" UNION ALL ".join(selects)})
-            WHERE uri IS NOT NULL GROUP BY uri
-        """)
+        used = con.execute(
+            f"""
+            WITH removal AS (SELECT ?::VARCHAR[] AS ids, ?::VARCHAR[] AS hashes)
+            SELECT uri, list(DISTINCT bytes) FROM ({" UNION ALL ".join(ranges)})
+            WHERE uri IS NOT NULL
+                AND coalesce(sample_id, '') NOT IN (SELECT unnest(ids) FROM removal)
+            GROUP BY uri
+            """,
+            [sorted(removal.samples), sorted(removal.hashes)],
+        )
         yield from iter(used.fetchone, None)
 
 
