@@ -9,6 +9,7 @@ import signal
 import tarfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from unittest.mock import patch
@@ -34,10 +35,12 @@ from nextscale.pipelines.stages.score.overrides import save_overrides
 from nextscale.pipelines.tools.commands import cli
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media, scanner
-from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, input_of
+from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, Settings, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
+from tests.pipelines.histories.questions import CLIP_MODEL, CLIP_PROMPT
 
 DATASET = "main"
+COPY = "copy"  # This dataset has the recipe of the main one, with another rule.
 FINISHED = "finished"  # This dataset of texts never changes, and is the rest of the mixture.
 FINISHED_CONTENTS = range(5000, 5008, 2)
 MIXTURE = "mixture"
@@ -46,10 +49,12 @@ STAGES = ("pretraining", "fine_tuning")
 NOTHING_TO_WRITE = ("no documents", "no document for training", "selects none", "no copy of any")
 NOT_UNIQUE = "is not unique"
 REFERENCE = "reference"
+OUTAGE = "has not answered for"
 
 _REFUSALS = (
     *NOTHING_TO_WRITE,
     NOT_UNIQUE,
+    OUTAGE,
     "pack.outdated",
     "--yes",
     "--with-copies",
@@ -95,8 +100,9 @@ def small_limits() -> Iterator[None]:
 class Driver:
     """A folder with the source, the recipes, the workspace and the exports of one history."""
 
-    def __init__(self, root: Path, inputs: Inputs) -> None:
+    def __init__(self, root: Path, inputs: Inputs, server_url: str) -> None:
         self.root = root
+        self.server_url = server_url
         self.inputs = inputs
         self.layout = inputs.layout
         self.storage = Storage(str(root / "workspace"))
@@ -140,7 +146,12 @@ class Driver:
             path.write_bytes(data)
             os.utime(path, (self.clock_s, self.clock_s))
         self.written = files
-        self._write_recipe(DATASET, self._create_recipe())
+        self._write_recipe(DATASET, self._create_recipe(self.inputs.settings))
+
+    def write_copy(self, min_quality: int) -> None:
+        """Write the main recipe under the name of another dataset, with another threshold."""
+        settings = replace(self.inputs.settings, min_quality=min_quality)
+        self._write_recipe(COPY, self._create_recipe(settings) | {"dataset": COPY})
 
     def _encode_others(self) -> dict[str, bytes]:
         """Return the files of the joins and of the reference, and update the Delta table."""
@@ -167,14 +178,16 @@ class Driver:
 
     def _encode_file(self, file: str, rows: list[Row]) -> dict[str, bytes]:
         records = [self._create_record(row) for row in rows]
-        if self.layout.kind == "folder":
+        if self.layout.has_named_files:
             files = {}
             for record in records:
-                stem = f"{file}/{record['name']}"
+                stem = record["name"]
                 files[f"{stem}.png"] = record.pop("image")
                 files[f"{stem}.txt"] = record.pop("caption").encode()
                 files[f"{stem}.json"] = json.dumps(record).encode()
-            return files
+            if self.layout.kind == "webdataset":
+                return {f"{file}.tar": _encode_tar(files)}
+            return {f"{file}/{name}": data for name, data in files.items()}
         if self.layout.has_paths:
             numbers = self.image_numbers.setdefault(file, {})
             files = {}
@@ -197,8 +210,7 @@ class Driver:
             record["before"] = media.create_image(input_of(row.content))
         return record | {"image": media.create_image(row.content), "caption": row.caption}
 
-    def _create_recipe(self) -> dict:
-        settings = self.inputs.settings
+    def _create_recipe(self, settings: Settings) -> dict:
         source = {"name": "source", "kind": self.layout.kind, "path": "source"}
         source |= {"part_files": 2, "part_rows": 6}
         if self.layout.has_key_column:
@@ -237,7 +249,7 @@ class Driver:
             is_unique = f"NOT (exact_duplicate OR {self.near_kind}_duplicate)"
             rules.append({"name": "duplicate", "keep": is_unique})
         rules.append({"name": "junk", "keep": f"coalesce(caption, '') NOT LIKE '{JUNK}%'"})
-        return _TOKENS | {
+        recipe = _TOKENS | {
             "media": self.layout.media,
             "dataset": DATASET,
             "sources": sources,
@@ -248,6 +260,18 @@ class Driver:
             "documents": documents,
             "pack": _PACKING,
         }
+        if settings.model and self.layout.media == "image":
+            recipe["captions"] = {"operator": self._ask(settings.model, prompt=settings.prompt)}
+        if settings.model and self.layout.media == "pair":
+            rubric = f"{settings.prompt}\nsharpness (1 to 5): Is the edit sharp?"
+            judge = self._ask(settings.model, prompt=rubric, images=["input_image", "image"])
+            gated["operators"].append({"use": "judge"} | judge)
+        return recipe
+
+    def _ask(self, model: str, **settings: object) -> dict:
+        """Return the settings of an operator that asks the server."""
+        server = {"engine": "openai", "base_url": self.server_url, "wait_s": 0.2}
+        return server | {"model": model} | settings
 
     def _write_recipe(self, name: str, recipe: dict) -> None:
         (self.root / f"{name}.yaml").write_text(json.dumps(recipe | {"workspace": "workspace"}))
@@ -289,7 +313,7 @@ class Driver:
         records = {
             "conversation": {"images": names, "messages": messages},
             "web": {"images": [*names, None], "texts": [*[None] * len(names), item.caption]},
-            "video": {"video": names[0], "caption": item.caption},
+            "video": {"video": names[0], "note": item.caption},
         }
         (folder / "rows.jsonl").write_text(json.dumps(records[item.media]))
 
@@ -298,6 +322,8 @@ class Driver:
         recipe |= {"documents": {"level": media.LEVEL}, "pack": _PACKING}
         if is_video:
             recipe |= {"scores": [], "frames": {"min_frames": 1, "flow": {"method": "dis"}}}
+            texts = {"caption_prompt": CLIP_PROMPT, "caption_frames": 1, "between_frames": False}
+            recipe["transitions"] = {"operator": self._ask(CLIP_MODEL, **texts)}
         self._write_recipe(item.media, _TOKENS | recipe)
 
     def train_in_stages(self) -> None:
@@ -323,6 +349,10 @@ class Driver:
             return scanner.scan(self.export_folder(name))
         return scanner.scan(self.root / "workspace", *self.root.glob("export-*"))
 
+    def scan_answers(self) -> dict[scanner.Marker, list[Path]]:
+        """Return the markers in the store of paid results."""
+        return scanner.scan(self.root / "workspace/answers")
+
     def is_blocked(self, name: str | int) -> bool:
         """Return whether the takedown list has a sample id, or the image with a content."""
         if isinstance(name, int):
@@ -338,13 +368,13 @@ class Driver:
     def save_label(self, sample_id: str, value: bool) -> None:
         save_labels(self.storage, DATASET, "good", {sample_id: value})
 
-    def read_results(self) -> list[Sample]:
+    def read_results(self, dataset: str = DATASET) -> list[Sample]:
         duplicates = {"exact": "duplicates_exact", "near": f"duplicates_{self.near_kind}"}
-        own = f"WHERE dataset = '{DATASET}'"
+        own = f"WHERE dataset = '{dataset}'"
         queries = {kind: f"FROM {view} {own}" for kind, view in duplicates.items()}
         queries["results"] = f"FROM results {own}"
         queries["given"] = "SELECT sample_id, text FROM texts WHERE origin = 'given'"
-        if load_record(self.storage, f"held_out/{DATASET}"):
+        if load_record(self.storage, f"held_out/{dataset}"):
             queries["held_out"] = f"FROM held_out {own}"
         with databases.borrow(self.storage) as con:
             for view in catalog.make_views(self.storage, " ".join(queries.values())):
@@ -368,7 +398,7 @@ class Driver:
             id_ = result["sample_id"]
             fields = json.loads(result["metadata"] or "{}")
             caption = fields.get("note") or given.get(id_)
-            file = re.search(r"file-\d+", result["location"] or "")
+            file = re.search(r"(month-\d+/)?file-\d+", result["location"] or "")
             sample = Sample(
                 id=id_,
                 file=file and file[0],
@@ -382,6 +412,7 @@ class Driver:
                 label=labels.get(id_),
                 caption=result["caption"] or fields.get("new", [None])[0],
                 scored_caption=result["scored_caption"],
+                verdict=result.get("judge_reasons"),
             )
             samples.append(sample)
         return samples
@@ -424,6 +455,16 @@ class Driver:
 
 def _encode_lines(records: list[dict]) -> bytes:
     return "\n".join(map(json.dumps, records)).encode()
+
+
+def _encode_tar(files: dict[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(data)
+            tar.addfile(member, io.BytesIO(data))
+    return buffer.getvalue()
 
 
 def _read_tar(path: Path) -> list[tuple[bytes, str]]:

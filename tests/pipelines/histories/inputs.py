@@ -6,6 +6,7 @@ near-duplicates of each other, and differ from all other contents. Contents and 
 """
 
 from dataclasses import dataclass, field, replace
+from posixpath import basename
 from typing import NamedTuple
 
 NUM_QUALITIES = 5
@@ -25,6 +26,11 @@ class Layout(NamedTuple):
         """Whether each table has its own folder, with images that are called 0.png and so on."""
         return (self.media, self.kind) == ("image", "jsonl")
 
+    @property
+    def has_named_files(self) -> bool:
+        """Whether each row consists of files with its name, in a folder or in a tar."""
+        return self.kind in ("folder", "webdataset")
+
 
 LAYOUTS = {
     "image_folder": Layout("image", "folder"),
@@ -38,6 +44,7 @@ LAYOUTS = {
     "edit_parquet_keys": Layout("pair", "pairs", has_key_column=True),
     "image_paths": Layout("image", "jsonl"),
     "image_paths_keys": Layout("image", "jsonl", has_key_column=True),
+    "image_tars": Layout("image", "webdataset"),
 }
 
 
@@ -72,6 +79,8 @@ class Settings:
     joins_captions: bool = False  # Whether the published captions replace those of the rows.
     has_subset: bool = False
     publishes_in_delta: bool = False  # If so, the table of captions keeps its earlier versions.
+    model: str | None = None  # If this is set, a server captions the images, or judges the edits.
+    prompt: str = "Be brief."  # It may contain the sample's {caption} as a hint.
 
 
 def family_of(content: int) -> int:
@@ -89,7 +98,7 @@ def quality_of(content: int, offset: int) -> int:
 
 @dataclass
 class Inputs:
-    """A source and its recipe. A *file* is a table, or a subfolder with images."""
+    """A source and its recipe. A *file* is a table, a tar, or a subfolder with images."""
 
     layout: Layout
     files: dict[str, list[Row]] = field(default_factory=dict)
@@ -104,7 +113,7 @@ class Inputs:
 
     def key_of(self, file: str, row: Row) -> str | int | None:
         """Return a value that is equal for rows with equal keys."""
-        if self.layout.kind == "folder":
+        if self.layout.has_named_files:
             return f"{file}/{row.name}"
         if self.layout.has_key_column:
             return row.name
@@ -135,6 +144,15 @@ class Inputs:
 
     def rename_file(self, file: str, new_name: str) -> None:
         self.files[new_name] = self.files.pop(file)
+
+    def move_to_subfolder(self, folder: str) -> None:
+        self.files = {f"{folder}/{basename(file)}": rows for file, rows in self.files.items()}
+
+    def reshard(self, new_files: list[str]) -> None:
+        """Replace all files, and deal their rows out to the new ones in turn."""
+        rows = [row for rows in self.files.values() for row in rows]
+        step = len(new_files)
+        self.files = {file: rows[start::step] for start, file in enumerate(new_files)}
 
     def delete_file(self, file: str) -> None:
         del self.files[file]

@@ -32,6 +32,8 @@ SETTINGS = {
     "joins_captions": (False, True),
     "has_subset": (False, True),
     "publishes_in_delta": (False, True),
+    "model": ("first", "second", None),
+    "prompt": ("Use this hint: {caption}", "Be brief.", "Be precise."),
 }
 PACK_OPTIONS = (
     *["outdated=stop", "outdated=remove"] * 2,
@@ -53,7 +55,7 @@ class HistoryMachine(RuleBasedStateMachine):
         self.inputs = Inputs(LAYOUTS[layout])
         self.operations: list[tuple] = []
         self.step_ends: list[int] = []  # The number of operations after each run.
-        self.unused_files = [f"file-{number:02d}" for number in range(100)]
+        self.unused_files = [f"file-{number:02d}" for number in range(300)]
         self.removed_contents: list[int] = []
         self.seen_rows: dict = {}  # The keys are all rows that a run has seen, in order.
         self.corrections: list[str] = []
@@ -81,6 +83,10 @@ class HistoryMachine(RuleBasedStateMachine):
     def is_up_to_date(self) -> bool:
         return self.step_ends[-1:] == [len(self.operations)]
 
+    @property
+    def uses_server(self) -> bool:
+        return self.inputs.layout.media != "text" and self.inputs.settings.model is not None
+
     def record(self, name: str, *arguments) -> None:
         self.operations.append((name, *arguments))
         if hasattr(self.inputs, name):
@@ -103,11 +109,27 @@ class HistoryMachine(RuleBasedStateMachine):
         if command:
             self.run(command)
 
-    def change_one_of(self, *settings: str) -> None:
+    def choose_setting(self, *settings: str) -> tuple[str, object]:
+        """Return the name of one of these settings, and another value for it."""
         name = self.choose(settings)
         current = getattr(self.inputs.settings, name)
         values = (value for value in SETTINGS[name] if value != current)
-        self.change("change_setting", name, self.choose(values))
+        return name, self.choose(values)
+
+    def change_one_of(self, *settings: str) -> None:
+        self.change("change_setting", *self.choose_setting(*settings))
+
+    def record_new_questions(self) -> None:
+        if len(self.inputs.files) < MAX_FILES and self.choose([False, True]):
+            self.record("add_file", self.choose_new_file(), 4)
+        else:
+            self.record("change_setting", *self.choose_setting("model", "prompt"))
+
+    def finish_work(self) -> None:
+        """Run with the same inputs, because the model only learns from runs what an id contains."""
+        if self.choose([True, False]):
+            self.record("collect_garbage", self.choose([True, False]))
+        self.run(self.choose([*self.commands, "curate", "curate", "compact"]))
 
     @initialize(data=st.data(), has_mixture=st.sampled_from([False, False, True]))
     def create_source(self, data, has_mixture):
@@ -125,8 +147,9 @@ class HistoryMachine(RuleBasedStateMachine):
         for row in self.rows[::2]:
             self.record("publish_caption", row.name)
         self.record("toggle_in_subset", self.choose(self.rows).name)
-        for name in ("balance", "holds_out", "joins_captions", "has_subset"):
+        for name in ("balance", "holds_out", "joins_captions", "has_subset", "prompt"):
             self.record("change_setting", name, self.choose(SETTINGS[name]))
+        self.record("change_setting", "model", "first")
         self.run(self.choose(self.commands))
 
     @precondition(lambda self: len(self.inputs.files) < MAX_FILES)
@@ -141,6 +164,15 @@ class HistoryMachine(RuleBasedStateMachine):
     @rule()
     def rename_file(self):
         self.change("rename_file", self.choose_file(), self.choose_new_file())
+
+    @rule(month=st.integers(1, 2))
+    def move_to_subfolder(self, month):
+        self.change("move_to_subfolder", f"month-{month}")
+
+    @precondition(lambda self: len(self.rows) > MIN_ROWS)
+    @rule(num_files=st.integers(2, 4))
+    def reshard(self, num_files):
+        self.change("reshard", [self.choose_new_file() for _ in range(num_files)])
 
     @precondition(lambda self: len(self.inputs.files) > 2 and len(self.rows) > MIN_ROWS)
     @rule()
@@ -164,14 +196,14 @@ class HistoryMachine(RuleBasedStateMachine):
     def upload_again(self):
         self.change("add_row", *self.choose_row(), {"content": self.choose(self.removed_contents)})
 
-    @precondition(lambda self: self.inputs.layout.kind != "folder")
+    @precondition(lambda self: not self.inputs.layout.has_named_files)
     @rule()
     def add_invalid_key(self):
         """Add a row without a name, or with that of another row, as if ids started again."""
         name = self.choose([None, self.choose(self.rows).name])
         self.change("add_row", *self.choose_row(), {"name": name})
 
-    @precondition(lambda self: self.inputs.layout.kind != "folder")
+    @precondition(lambda self: not self.inputs.layout.has_named_files)
     @rule()
     def repeat_row(self):
         self.change("repeat_row", *self.choose_row(), self.choose_file())
@@ -225,6 +257,31 @@ class HistoryMachine(RuleBasedStateMachine):
     @rule()
     def change_rules(self):
         self.change_one_of("min_quality", "rejects_duplicates", "quality_offset", "has_gate")
+
+    @precondition(lambda self: self.inputs.layout.media != "text")
+    @rule(changes_back=st.booleans())
+    def change_question(self, changes_back):
+        self.change_one_of("model", "prompt")
+        if changes_back:
+            self.change("undo_setting")
+
+    @precondition(lambda self: self.uses_server)
+    @rule(num_answers=st.integers(1, 3))
+    def stop_in_outage(self, num_answers):
+        self.record_new_questions()
+        self.record("curate_until_outage", num_answers)
+        self.finish_work()
+
+    @rule()
+    def estimate(self):
+        self.record_new_questions()
+        self.record("estimate")
+        self.finish_work()
+
+    @precondition(lambda self: self.is_up_to_date)
+    @rule(min_quality=st.sampled_from(SETTINGS["min_quality"]))
+    def copy_recipe(self, min_quality):
+        self.change("curate_copy", min_quality)
 
     @rule()
     def change_threshold(self):
@@ -327,9 +384,9 @@ class HistoryMachine(RuleBasedStateMachine):
     def compact(self):
         self.run("compact")
 
-    @rule()
-    def collect_garbage(self):
-        self.change("collect_garbage")
+    @rule(keeps_versions=st.booleans())
+    def collect_garbage(self, keeps_versions):
+        self.change("collect_garbage", keeps_versions)
 
 
 def draw_history(seed: int, num_steps: int) -> History:

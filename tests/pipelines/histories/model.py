@@ -10,6 +10,7 @@ from itertools import permutations
 from typing import NamedTuple
 
 from tests.pipelines.histories.inputs import Inputs, Item, Row, family_of, input_of, quality_of
+from tests.pipelines.histories.questions import CLIP_MODEL, CLIP_PROMPT, Question
 
 CAP = 3  # Rows per topic with the balance "cap".
 MAX_REPEATS = 3  # Repeats of a row with the balance "target".
@@ -32,6 +33,7 @@ class Sample(NamedTuple):
     label: bool | None
     caption: str | None  # This is the final caption, which may be a correction.
     scored_caption: str | None  # This is the caption that an operator has received.
+    verdict: str | None  # These are the reasons of the judge.
 
 
 class Document(NamedTuple):
@@ -96,6 +98,7 @@ class Model:
         self.versions: dict[str, set[Document]] = defaultdict(set)  # The keys are sample ids.
         self.is_held_out: dict[int, bool] = {}
         self.preferred_pairs: set[tuple[str, str]] = set()
+        self.paid: set[Question] = set()  # Only a takedown removes a question from this set.
 
     def key_of(self, sample: Sample) -> object:
         return self.inputs.key_of(sample.file, sample.row)
@@ -187,6 +190,31 @@ class Model:
         self.samples = [sample for sample in self.samples if sample.id not in ids]
         return ids
 
+    def release_answers(self, contents: set[int], stored: Iterable) -> None:
+        """Accept that a takedown has deleted answers about forgotten images or these contents.
+
+        A takedown deletes all answers of the ids that it clears, including those about their other
+        images. Such an image may still be in the source, and is then paid for again.
+        """
+        for question in self.paid.difference(stored):
+            content = question.contents[-1]
+            if content in contents or self.is_forgotten(content):
+                self.paid.remove(question)
+
+    def check_payments(self, answered: list[Question], stored: Iterable) -> None:
+        """The server has answered only new questions, and the store has all answers so far."""
+        for question in answered:
+            assert question not in self.paid, f"answered twice: {question}"
+            self.paid.add(question)
+        assert_equal("lost answers", self.paid.difference(stored), set())
+
+    def answer_about(self, content: int, hint: str | None) -> str:
+        """Return what the server answers about a row of the main dataset."""
+        is_edit = self.inputs.layout.media == "pair"
+        contents = (input_of(content), content) if is_edit else (content,)
+        prompt = self.settings.prompt.format(caption=hint)
+        return Question(self.settings.model, contents, prompt).answer
+
     def add_item(self, item: Item) -> None:
         """Add an item, which is rejected if it has forgotten content."""
         self.owners_by_caption[item.caption] = set()
@@ -202,14 +230,20 @@ class Model:
         captions = {text for text, owners in self.owners_by_caption.items() if not owners}
         for marker in files_by_marker.keys() & (self.forgotten_contents | captions):
             raise AssertionError(f"the forgotten {marker!r} is in {files_by_marker[marker]}")
+        for marker, files in files_by_marker.items():
+            is_forgotten = isinstance(marker, Question) and self.is_forgotten(marker.contents[-1])
+            assert not is_forgotten, f"the answer to the forgotten {marker} is in {files}"
         expected = {sample.row.caption for sample in self.samples}
         expected.update(sample.row.content for sample in self.samples if sample.repeats)
         assert_equal("lost markers", expected - files_by_marker.keys(), set())
 
     def check_items(self, media: str, files_by_marker: dict) -> None:
         """The export of a modality has exactly the markers of its items."""
-        items = (item for item in self.items if item.media == media)
+        items = [item for item in self.items if item.media == media]
         expected = {marker for item in items for marker in (item.caption, *item.contents)}
+        for item in items if media == "video" else ():
+            prompt = CLIP_PROMPT.replace("{metadata.note}", item.caption)
+            expected.add(Question(CLIP_MODEL, item.contents, prompt))
         assert_equal(f"markers in the export of {media}", set(files_by_marker), expected)
 
     def check_run(self, results: list[Sample], scored_ids: list[str]) -> None:
@@ -325,7 +359,7 @@ class Model:
         layout = self.inputs.layout
         if self.inputs.key_of(file, row) in self.forgotten_keys:
             return False
-        has_own_hash = layout.kind != "folder" and not layout.has_paths
+        has_own_hash = not layout.has_named_files and not layout.has_paths
         return not (has_own_hash and self.parts_of(row.content).whole in self.forgotten_contents)
 
     def check_forgotten_rows(self, results: list[Sample]) -> None:
@@ -341,10 +375,8 @@ class Model:
     def check_captions(self) -> None:
         """A correction replaces a joined caption, and that a given one, also for the operators."""
         for sample in self.samples:
-            given = None if self.inputs.layout.media == "text" else sample.row.caption
-            caption = self.inputs.joined_caption(sample.row) or given
-            caption = self.corrections.get(sample.id, caption)
-            assert_equal(f"caption of {sample.row}", sample.caption, caption)
+            caption = self.corrections.get(sample.id, self.source_caption_of(sample))
+            self.check_texts(sample, caption, is_corrected=sample.id in self.corrections)
             if self.inputs.layout.media == "text":  # Its joined caption is only metadata.
                 continue
             passes_gate = (
@@ -352,6 +384,30 @@ class Model:
             )
             scored = caption if passes_gate or not self.settings.has_gate else None
             assert_equal(f"scored caption of {sample.row}", sample.scored_caption, scored)
+
+    def check_texts(self, sample: Sample, caption: str | None, *, is_corrected: bool) -> None:
+        """The server's texts answer the sample's own question, in which ``caption`` is the hint."""
+        media = self.inputs.layout.media
+        answer = self.answer_about(sample.row.content, caption)
+        is_captioned = self.settings.model and media == "image" and sample.repeats
+        final_caption = answer if is_captioned and not is_corrected else caption
+        assert_equal(f"caption of {sample.row}", sample.caption, final_caption)
+        is_judged = self.settings.model and media == "pair" and sample.scored_caption
+        assert_equal(f"verdict on {sample.row}", sample.verdict, answer if is_judged else None)
+
+    def check_copy(self, results: list[Sample], min_quality: int) -> None:
+        """A copy of the recipe has the same samples, its own threshold, and no corrections."""
+        ids = {sample.id for sample in self.samples}
+        samples = [result for result in results if result.id in ids]
+        assert_equal("samples of the copy", len(samples), len(ids))
+        for sample in samples:
+            is_rejected = sample.quality < min_quality
+            assert_equal(f"rule for {sample.row}", sample.reason == "quality", is_rejected)
+            self.check_texts(sample, self.source_caption_of(sample), is_corrected=False)
+
+    def source_caption_of(self, sample: Sample) -> str | None:
+        given = None if self.inputs.layout.media == "text" else sample.row.caption
+        return self.inputs.joined_caption(sample.row) or given
 
     def check_ids(self, present: list[Sample], previous: list[Sample]) -> None:
         """An id never gets another key, and a sample never gets another id."""

@@ -4,18 +4,24 @@ An operation is a tuple with the name and the arguments of a method of `Inputs` 
 *step* consists of one or more changes and the run after them.
 """
 
+import math
 import shutil
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.chat_server import chat_server
 from tests.pipelines.histories import media
 from tests.pipelines.histories.driver import (
+    COPY,
     FINISHED,
     FINISHED_CONTENTS,
     MIXTURE,
     NOT_UNIQUE,
     NOTHING_TO_WRITE,
+    OUTAGE,
     PACKS,
     STAGES,
     Driver,
@@ -31,6 +37,7 @@ from tests.pipelines.histories.model import (
     assert_equal,
     parts_of_item,
 )
+from tests.pipelines.histories.server import MarkerServer
 
 EXPORT_FORMATS = {
     "image": ("folder", "webdataset", "parquet"),
@@ -50,27 +57,39 @@ def replay(history: History, folder: Path, counts: Counter | None = None) -> Non
     Any exception gets a note with the code that repeats the history up to the failure.
     """
     inputs = Inputs(LAYOUTS[history.layout])
-    commands = Replay(folder, inputs)
+    server = MarkerServer()
     media.scored_ids.clear()
-    with small_limits():
+    with small_limits(), chat_server(server.respond, hides_trials=False) as server_url:
+        commands = Replay(Driver(folder, inputs, server_url), server)
         for number, (name, *arguments) in enumerate(history.operations, start=1):
             try:
                 getattr(inputs if hasattr(inputs, name) else commands, name)(*arguments)
+                num_answers = commands.check_payments()
             except Exception as error:
                 lines = "".join(f"    {line},\n" for line in history.operations[:number])
                 error.add_note(f"replay(History({history.layout!r}, [\n{lines}]), tmp_path)")
                 raise
             if counts is not None:
                 counts[name] += 1
+                counts["answers of the server"] += num_answers
+
+
+@contextmanager
+def _without_counting_scores() -> Iterator[None]:
+    """Do not count the rows that are scored for other tables than those of the main dataset."""
+    num_scored = len(media.scored_ids)
+    yield
+    del media.scored_ids[num_scored:]
 
 
 class Replay:
     """The operations that use the workspace."""
 
-    def __init__(self, folder: Path, inputs: Inputs) -> None:
-        self.driver = Driver(folder, inputs)
-        self.model = Model(inputs)
-        self.formats = EXPORT_FORMATS[inputs.layout.media]
+    def __init__(self, driver: Driver, server: MarkerServer) -> None:
+        self.driver = driver
+        self.server = server
+        self.model = Model(driver.inputs)
+        self.formats = EXPORT_FORMATS[driver.layout.media]
         self.outputs = self._read_outputs()
         self.uses_stored_tokens = False
         self.trained: list[Document] = []  # A model has seen these, and they are not forgotten.
@@ -148,6 +167,33 @@ class Replay:
         documents = self.driver.read_packed_documents(PACKS)
         return Counter((document.doc_id, decode_document(document)) for document in documents)
 
+    def check_payments(self) -> int:
+        """Check the server's answers since the last call, and return their number."""
+        answered = self.server.take_answered()
+        self.model.check_payments(answered, self.driver.scan_answers())
+        return len(answered)
+
+    def estimate(self) -> None:
+        self._write_inputs()
+        with _without_counting_scores():
+            self.driver.run_command("estimate")
+
+    def curate_until_outage(self, num_answers: int) -> None:
+        """Start a run whose server fails after some answers. The next run resumes it."""
+        self._write_inputs()
+        self.server.answers_until_outage = num_answers
+        error = self.driver.try_command("curate", "--allow-empty")
+        assert not error or OUTAGE in error, error
+        self.server.answers_until_outage = math.inf
+
+    def curate_copy(self, min_quality: int) -> None:
+        """Run a copy of the recipe with another threshold. The main dataset must be up to date."""
+        self.driver.write_copy(min_quality)
+        with _without_counting_scores():
+            self.driver.run_command("curate", "--allow-empty", recipe=COPY)
+        self.model.check_copy(self.driver.read_results(COPY), min_quality)
+        self._check_markers()
+
     def curate(self) -> None:
         self._write_inputs()
         self.driver.run_command("curate", "--allow-empty")
@@ -207,8 +253,9 @@ class Replay:
         shutil.rmtree(self.driver.storage.path(f"documents/{FINISHED}"))
         self.uses_stored_tokens = True
 
-    def collect_garbage(self) -> None:
-        self.driver.run_command("workspace gc", "--days", "0")
+    def collect_garbage(self, keeps_versions: bool = False) -> None:
+        options = () if keeps_versions else ("--days", "0")
+        self.driver.run_command("workspace gc", *options)
         assert_equal("outputs after gc", self._read_outputs(), self.outputs)
         self._check_markers()
 
@@ -335,7 +382,10 @@ class Replay:
 
     def _note_removal(self, contents: set) -> None:
         """Remove the contents that a takedown has removed from the model too, and compare both."""
+        contents_by_id = self.model.contents_by_id.copy()
         cleared = self.model.forget(contents)
+        cleared_contents = {content for id_ in cleared for content in contents_by_id[id_]}
+        self.model.release_answers(cleared_contents, self.driver.scan_answers())
         for sample in self.model.left_out:  # Its index may show that it has one of the contents.
             if self.driver.is_blocked(sample.id):
                 self.model.forgotten_keys.add(self.model.key_of(sample))

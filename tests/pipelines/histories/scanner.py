@@ -22,9 +22,10 @@ from PIL import Image
 
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media
+from tests.pipelines.histories.questions import Question, find_questions
 
-Marker = int | str
-"""The content of an image, a video or a text, or a caption."""
+Marker = int | str | Question
+"""The content of an image, a video or a text, a caption, or the question of a model's answer."""
 
 _CAPTION = re.compile(r"A pattern with number \d+\.")
 _TEXT_CONTENT = re.compile(r"(?:an odd text|the even one) (\d+)")
@@ -71,6 +72,7 @@ def _find_in_value(value: object) -> Iterator[Marker]:
         yield from find_in_file(value)
     elif isinstance(value, str):
         yield from _CAPTION.findall(value)
+        yield from find_questions(value)
         yield from map(int, _TEXT_CONTENT.findall(value))
         for encoded in _BASE64.findall(value):
             yield from find_in_file(base64.b64decode(encoded))

@@ -332,3 +332,68 @@ def test_a_takedown_warns_if_it_only_knows_the_path_of_a_sample(tmp_path):
         ("forget_left_out",),
     ]
     replay(History("image_paths_keys", operations), tmp_path)
+
+
+HINT = ("change_setting", "prompt", "Use this hint: {caption}")
+WITH_SERVER = [
+    ("add_file", "file-1", 3),
+    ("add_file", "file-2", 3),
+    ("change_setting", "model", "first"),
+]
+PAID_ANSWERS = {
+    "new names and rules": History(
+        "image_tars",
+        [
+            *WITH_SERVER,
+            ("curate_until_outage", 2),
+            ("collect_garbage", True),
+            ("estimate",),
+            ("curate",),
+            ("curate_copy", 0),
+            ("move_to_subfolder", "month-1"),
+            ("change_setting", "min_quality", 2),
+            ("curate",),
+            ("reshard", ["file-3", "file-4", "file-5"]),
+            ("change_setting", "min_quality", 0),
+            ("collect_garbage",),
+            ("compact",),
+            ("forget", "file-3", 0, False),
+        ],
+    ),
+    "other questions": History(
+        "image_parquet_keys",
+        [
+            *WITH_SERVER,
+            ("curate",),
+            HINT,
+            ("curate",),
+            ("edit_row", "file-1", 0, "caption"),
+            ("edit_row", "file-1", 1, "content"),
+            ("curate",),
+            ("change_setting", "model", "second"),
+            ("curate",),
+            *[("undo_setting",)] * 2,
+            ("export", "folder"),
+        ],
+    ),
+    "verdicts and clips": History(
+        "edit_parquet",
+        [
+            *WITH_SERVER,
+            HINT,
+            ("curate_until_outage", 2),
+            ("collect_garbage",),
+            ("curate",),
+            ("curate_copy", 0),
+            *(("add_item", "video", None), ("publish_item",)),
+            ("forget", "file-1", 0, False),
+            ("forget_item", 0, False),
+        ],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", PAID_ANSWERS)
+def test_each_question_is_paid_once_and_gets_its_own_answer(name, tmp_path):
+    """`replay` counts the server's answers, and compares each text with the model's prediction."""
+    replay(PAID_ANSWERS[name], tmp_path)
