@@ -278,9 +278,10 @@ class HistoryMachine(RuleBasedStateMachine):
         self.record("estimate")
         self.finish_work()
 
-    @precondition(lambda self: self.is_up_to_date)
     @rule(min_quality=st.sampled_from(SETTINGS["min_quality"]))
     def copy_recipe(self, min_quality):
+        if not self.is_up_to_date:
+            self.run("curate")
         self.change("curate_copy", min_quality)
 
     @rule()
