@@ -24,12 +24,13 @@ from nextscale.infra.tables.answer_files import (
     GENERATED_IMAGE,
     MAX_ROWS,
     PIXEL_KEYS,
+    PIXELS_PREFIX,
     STORED,
 )
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.record_format import FORMAT, read_workspace_format
-from nextscale.infra.tables.records import TableRecord, load_versions, run_of
+from nextscale.infra.tables.records import TableRecord, load_operators, load_versions
 from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -142,6 +143,8 @@ def _store_answers(storage: Storage, paths: Sequence[str]) -> set[int]:
         }
         columns = {name: rows[name] for name in rows.column_names if name in STORED.names}
         columns |= {"subject": rows["key"], "question": rows["key"]}
+        hashes = [[PIXELS_PREFIX + key] for key in rows["key"].to_pylist()]
+        columns["content_hashes"] = pa.array(hashes, STORED.field("content_hashes").type)
         columns |= {name: pa.repeat(value, len(rows)) for name, value in constants.items()}
         tables.append(pa.table(columns))
 
@@ -163,8 +166,7 @@ def _list_generated_parts(storage: Storage) -> Iterator[tuple[Any, ...]]:
 
 def _find_generator(storage: Storage, record: TableRecord) -> dict[str, Any] | None:
     """Return the settings of the operator that has generated a table's images, if there is one."""
-    run = run_of(storage, record) if record.metadata.get("downloads") else None
-    operators = run["config"]["operators"] if run else ()
+    operators = load_operators(storage, record) if record.metadata.get("downloads") else ()
     return next((settings for settings in operators if settings["class"] in _GENERATORS), None)
 
 

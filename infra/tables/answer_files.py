@@ -12,7 +12,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import Literal
@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.own_files import own_files
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +35,8 @@ FORMER_ANSWERS = "responses"
 """The folder of the answers in format 7, which an upgrade empties."""
 PIXEL_KEYS = f"{ANSWERS}/_pixel_keys.json"
 """This file lists the `max_tokens` of the answers from format 7, if the store has such answers."""
+PIXELS_PREFIX = "pixels-"
+"""Marks a content hash that stands for decoded pixels, because their file is not known."""
 GENERATED_IMAGE = pa.struct(
     {
         "uri": pa.string(),
@@ -108,28 +111,25 @@ def list_files(storage: Storage) -> list[AnswerFile]:
     return [AnswerFile(name) for name in storage.names(ANSWERS) if _NAME.fullmatch(name)]
 
 
+def has_former_answers(storage: Storage) -> bool:
+    """Return whether a workspace has answers from format 7, before or after its upgrade."""
+    return storage.exists(PIXEL_KEYS) or bool(own_files(storage, FORMER_ANSWERS))
+
+
 def list_readable(storage: Storage, columns: list[str]) -> list[str]:
     """Return the paths of the files whose ``columns`` are intact, and warn about the others."""
-    return [file.path for file in list_files(storage) if is_readable(storage, file, columns)]
-
-
-def is_readable(storage: Storage, file: AnswerFile, columns: list[str]) -> bool:
-    """Read some columns of a file. If they are damaged, warn and return False."""
-    try:
-        for _ in read_groups(storage, file, columns):
-            pass
-    except DamagedFileError:
-        warn_of_damage(storage.path(file.path))
-        return False
-    return True
+    paths = []
+    for file in list_files(storage):
+        num_intact = sum(len(rows) for _, rows in read_intact(storage, file, columns))
+        paths += [file.path] if num_intact == file.num_rows else []
+    return paths
 
 
 @cache  # A process names each file once.
 def warn_of_damage(path: str) -> None:
     """Log that the file at a full path is damaged."""
     logger.warning(
-        f"  warning: {path} is damaged, so its answers are requested again if they are needed: "
-        "restore it from a backup, or delete it"
+        f"  warning: {path} is damaged: its unreadable answers are requested again when needed"
     )
 
 
@@ -167,6 +167,26 @@ def read_groups(
             rows = parquet.read_row_groups(chosen, columns, use_threads=False)
             check_columns(rows, columns or STORED.names)
             yield rows
+
+
+def read_intact(
+    storage: Storage, file: AnswerFile, columns: list[str]
+) -> Iterator[tuple[int, pa.Table]]:
+    """Yield all rows outside of damaged row groups, in tables with the index of their first row."""
+    start = 0
+    with suppress(DamagedFileError):
+        for rows in read_groups(storage, file, columns):
+            yield start, rows
+            start += len(rows)
+    for first_row in range(start, file.num_rows, GROUP_ROWS):
+        try:
+            with open_file(storage, file) as parquet:
+                rows = parquet.read_row_group(first_row // GROUP_ROWS, columns, use_threads=False)
+            check_columns(rows, columns)
+        except DamagedFileError:
+            warn_of_damage(storage.path(file.path))
+        else:
+            yield first_row, rows
 
 
 def check_columns(rows: pa.Table, names: Sequence[str]) -> None:
@@ -278,20 +298,18 @@ def merge_files(storage: Storage, files: Sequence[AnswerFile]) -> AnswerFile | N
 def delete_rows(storage: Storage, file: AnswerFile, indices: NDArray[np.int64]) -> None:
     """Replace a file by one without the rows at these indices.
 
-    A damaged file is deleted entirely. A repeated call has no further effect.
+    Damaged row groups are left out too. A repeated call has no further effect.
     """
     if not storage.exists(file.path):
         return
-    is_kept = np.ones(file.num_rows, np.bool_)
+    is_kept = np.zeros(file.num_rows, np.bool_)
+    for start, rows in read_intact(storage, file, STORED.names):
+        is_kept[start : start + len(rows)] = True
     is_kept[indices] = False
 
-    def read_kept() -> Iterator[pa.Table]:
-        start = 0
-        for rows in read_groups(storage, file):
-            yield rows.filter(is_kept[start : start + len(rows)])
-            start += len(rows)
-
-    if is_kept.any() and is_readable(storage, file, STORED.names):
+    if is_kept.any():
         name = digest(file.name, xxhash.xxh3_128_hexdigest(is_kept.tobytes()))
-        write_file(storage, name, int(is_kept.sum()), read_kept())
+        pieces = read_intact(storage, file, STORED.names)
+        kept = (rows.filter(is_kept[start : start + len(rows)]) for start, rows in pieces)
+        write_file(storage, name, int(is_kept.sum()), kept)
     delete_file(storage, file)

@@ -296,6 +296,17 @@ def run_of(storage: Storage, record: TableRecord) -> dict[str, Any] | None:
     return next((run for run in runs if run["fingerprint"] == record.fingerprint), None)
 
 
+def runs_with_settings(storage: Storage, record: TableRecord) -> Iterator[dict[str, Any]]:
+    """Yield the JSON records of all runs with a table's `row_spec`, latest first."""
+    return (run for _, run in runs_of(storage, record.table) if run["row_spec"] == record.row_spec)
+
+
+def load_operators(storage: Storage, record: TableRecord) -> list[dict[str, Any]]:
+    """Return the operators of a table as `describe` has stored them, even after a takedown."""
+    run = next(runs_with_settings(storage, record), None)
+    return list(run["config"].get("operators", ())) if run else []
+
+
 def fingerprint(row_spec: str, inputs: Iterable[TableRecord]) -> str:
     """Return the fingerprint of a table that depends on all rows of its inputs."""
     return digest(row_spec, *(record.version for record in inputs))

@@ -276,7 +276,11 @@ def _files_of(record: dict[str, Any]) -> set[str]:
 def unused_media(storage: Storage, keep_days: float, now_s: float) -> Iterator[Unused]:
     """Yield the files of downloaded images, older than ``keep_days`` days, that nothing uses."""
     files = _own_files(storage, "media")
-    used = _used_media(storage) if files else set()
+    answers = answer_files.list_readable(storage, ["image"]) if files else []
+    # A damaged file of paid results may still refer to any of the images.
+    if not files or len(answers) < len(answer_files.list_files(storage)):
+        return
+    used = _used_media(storage, answers)
     for path, size_bytes, modified_s in files:
         if WORKSPACE + path not in used and modified_s < now_s - keep_days * _DAY_S:
             yield Unused(path, size_bytes)
@@ -291,13 +295,13 @@ def unused_summaries(storage: Storage) -> Iterator[Unused]:
             yield Unused(path, size_bytes)
 
 
-def _used_media(storage: Storage) -> set[str]:
-    """Return the URIs of the downloads that any sample uses, and of all generated images.
+def _used_media(storage: Storage, answers: list[str]) -> set[str]:
+    """Return the URIs of the downloads that any sample uses, and of the images in ``answers``.
 
     Samples count in any version or unfinished run.
     """
     used: set[str] = set()
-    for path in answer_files.list_readable(storage, ["image"]):
+    for path in answers:
         images = storage.read_table(path, ["image"])["image"].drop_null()
         used.update(pc.struct_field(images, "uri").unique().to_pylist())
     for path, _, _ in storage.find(Tables.SAMPLES):

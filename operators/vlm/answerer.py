@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from nextscale.infra.errors import UnusableAnswersError
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.infra.tables.answer_store import Row
 from nextscale.operators.vlm.answer_watch import MAX_BLOCK
 from nextscale.operators.vlm.asker import Asker, Reply
@@ -31,28 +32,39 @@ class Asked(NamedTuple):
 
 
 def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[AnswerKey, list[Row]]:
-    """Return `StoredAnswers.find_history` for questions, with the answers from format 7.
-
-    To find those, a question without an answer decodes its images, as its request would. Such an
-    answer is added under its new key, so the caller must save ``stored``.
-    """
+    """Return `StoredAnswers.find_history` for questions. The caller must then save ``stored``."""
     histories = stored.find_history({question.key for question, _ in asked})
-    if stored.former_token_limits is None:
-        return histories
+    for question, sample_id in asked:
+        # Without the hash of a file, only a sample's id leads a takedown to the answer.
+        rows = histories[question.key]
+        is_by_pixels = any(name.startswith(PIXELS_PREFIX) for name in question.key.content_hashes)
+        if is_by_pixels and rows and sample_id not in {None, *(row["sample_id"] for row in rows)}:
+            stored.add_copy(rows[0], str(sample_id))
+    if stored.former_token_limits is not None:
+        _add_former_answers(stored, asked, histories)
+    return histories
 
+
+def _add_former_answers(
+    stored: StoredAnswers, asked: Sequence[Asked], histories: dict[AnswerKey, list[Row]]
+) -> None:
+    """Copy the answers from format 7 to the empty ``histories``, and store them under new keys.
+
+    This decodes the images of these questions, as their requests would.
+    """
     candidates: dict[str, tuple[Asked, int]] = {}
     for item in asked:
         if not histories[item.question.key]:
-            limits = sorted({item.question.max_tokens, *stored.former_token_limits})
+            limits = sorted({item.question.max_tokens, *(stored.former_token_limits or ())})
             with suppress(DecodeError):
                 for key, limit in zip(item.question.pixel_keys(limits), limits, strict=True):
                     candidates[key] = item, limit
     found = {row["subject"]: row for row in stored.find_rows("subject", candidates)}
     for former_key, row in found.items():
         (question, sample_id), limit = candidates[former_key]
-        new_key = question.key._replace(max_tokens=limit)
+        hashes = (*question.key.content_hashes, *row["content_hashes"])
+        new_key = question.key._replace(max_tokens=limit, content_hashes=hashes)
         histories[question.key].append(stored.add(new_key, Answer.from_row(row), sample_id))
-    return histories
 
 
 def decode_images(question: Question) -> Answer | None:

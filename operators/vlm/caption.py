@@ -81,7 +81,11 @@ class Caption(RequestParameters):
         [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
     version: ClassVar[int] = 9
-    not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "probe")
+    not_in_output: ClassVar[tuple[str, ...]] = (
+        *RequestParameters.not_in_output,
+        "probe",
+        "draws_by_file",
+    )
 
     # Where captions come from. `given` uses the caption that came with the sample. `openai` asks an
     # OpenAI-compatible endpoint. `transformers` runs the model in the workers. `vllm` starts vLLM
@@ -100,6 +104,9 @@ class Caption(RequestParameters):
     # Decodes the `bytes` of the images whose answers are not stored. Without it, the operator reads
     # the column `image`. Set automatically.
     probe: Probe | None = None
+    # Whether an image's file decides its styles, so that a new name keeps its answers. Otherwise,
+    # its `sample_id` does, as for the answers from format 7. Set automatically.
+    draws_by_file: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -289,12 +296,13 @@ class Caption(RequestParameters):
                 else:
                     errors[row] = failure(error.type, str(error))
                 continue
-            if len(self.all_styles) > 1:
-                filled_styles = draw_styles(
-                    filled_styles, values["sample_id"], self.style_seed, self.per_image
-                )
-
             image = images[row]
+            if len(self.all_styles) > 1:
+                name = values["sample_id"]
+                if self.draws_by_file and image is not None:
+                    name = image.views[0].content_hash
+                filled_styles = draw_styles(filled_styles, name, self.style_seed, self.per_image)
+
             if self.engine == "given":
                 plans[row] = [(filled, None) for filled in filled_styles]
             elif image is None:

@@ -176,7 +176,7 @@ def draw_styles(
 
     Args:
         styles: The candidates. Entries with the same style name are drawn together.
-        sample_id: The sample for which to draw.
+        sample_id: The id or the content hash of the sample for which to draw.
         seed: The seed of the draw.
         count: The number of distinct styles to draw.
 

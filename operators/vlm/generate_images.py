@@ -87,12 +87,15 @@ class GenerateImages(Endpoint):
                 del keys[row]
 
         answers = stored.find(keys.values())
+        lost = {key for key, answer in answers.items() if not _read_stored(stored, answer)}
+        stored.discard(lost)
+        answers = {key: answer for key, answer in answers.items() if key not in lost}
         missing = {key: row for row, key in keys.items() if key not in answers}
         answers |= self._generate(batch, missing, stored)
         for row, key in keys.items():
             errors[row] = answers[key].error
             if errors[row] is None:
-                downloads[row] = self._to_download(key, answers[key], stored.store.storage)
+                downloads[row] = self._to_download(key, answers[key], stored)
 
         results = [[downloads[row]] if row in downloads else [] for row in range(len(batch))]
         batch = self._point_to(batch, downloads)
@@ -191,13 +194,11 @@ class GenerateImages(Endpoint):
             save()
         return answers
 
-    def _to_download(self, key: AnswerKey, answer: Answer, owner: Storage) -> dict[str, Any]:
-        """Describe a generated image like a downloaded one. ``owner`` is the workspace with it."""
+    def _to_download(self, key: AnswerKey, answer: Answer, stored: StoredAnswers) -> dict[str, Any]:
+        """Describe a generated image like a downloaded one."""
         location = dict(answer.image or {})
-        if owner != Storage(self.workspace):  # An estimate has a temporary workspace.
-            path = location["uri"].removeprefix(WORKSPACE)
-            image = owner.read(path, location["offset"], location["length"])
-            location |= write_images(self.workspace, [image])[0]
+        if stored.store.storage != Storage(self.workspace):  # An estimate has its own workspace.
+            location |= write_images(self.workspace, [_read_stored(stored, answer)])[0]
         url = f"{answer.text} {answer.model}"
         return location | {"status": "ok", "url": url, "message": key.subject}
 
@@ -226,6 +227,17 @@ class GenerateImages(Endpoint):
     def _point_to(self, batch: pa.Table, images: Mapping[int, Mapping[str, Any]]) -> pa.Table:
         """Return the batch with the location of each row's generated image."""
         return move_samples(batch, images)
+
+
+def _read_stored(stored: StoredAnswers, answer: Answer) -> bytes:
+    """Return the file of a generated image, or no bytes if it has been deleted or damaged."""
+    assert answer.image is not None
+    path = answer.image["uri"].removeprefix(WORKSPACE)
+    try:
+        image = stored.store.storage.read(path, answer.image["offset"], answer.image["length"])
+    except FileNotFoundError:
+        return b""
+    return image if hash_file(image) == answer.image["content_hash"] else b""
 
 
 def read_image(body: Any, _latency_s: float) -> bytes:

@@ -334,9 +334,10 @@ class Question:
         views = views_of(self.images)
         settings = {name: value for name, value in self.parameters.items() if name != "max_tokens"}
         question = [views, self.labels, self.text, settings, self.engine_settings, self.choices]
+        media = [f"{view.content_hash} {view.time_s}" for view in views]
         return AnswerKey(
             kind=self.kind,
-            subject=digest(*(f"{view.content_hash} {view.time_s}" for view in views)),
+            subject=digest(*media or [self.text]),
             question=digest(canonical(question)),
             max_tokens=self.max_tokens,
             content_hashes=tuple(dict.fromkeys(view.content_hash for view in views)),

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import Pixels, decode, from_struct
 from nextscale.infra.schema import REPLACED_PIXELS, hash_file
+from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.operators.columns import KeptFrame
 from nextscale.operators.image.probe import Probe
 
@@ -75,7 +76,7 @@ def show_column(batch: pa.Table, name: str) -> list[Shown | None]:
 
     def show(image: Pixels, content_hash: str | None, crop: str | None) -> Shown:
         short_side = min(*image.shape[:2], SHORT_SIDE)
-        view = View(content_hash or hash_pixels(image), short_side, crop or "")
+        view = View(content_hash or PIXELS_PREFIX + hash_pixels(image), short_side, crop or "")
         return Shown([view], lambda: [image])
 
     rows = zip(from_struct(batch[name]), hashes, crops, strict=True)
@@ -105,7 +106,7 @@ def views_of(images: Sequence[Pixels]) -> tuple[View, ...]:
     """Return the views of a question's images. Those without a file are known by their pixels."""
     if isinstance(images, Shown):
         return images.views
-    return tuple(View(hash_pixels(image), SHORT_SIDE) for image in images)
+    return tuple(View(PIXELS_PREFIX + hash_pixels(image), SHORT_SIDE) for image in images)
 
 
 def hash_pixels(image: Pixels) -> str:

@@ -123,6 +123,10 @@ class StoredAnswers:
         self._unsaved.append(row)
         return row
 
+    def add_copy(self, row: Row, sample_id: str) -> None:
+        """Remember that another sample uses a result, so that its takedown finds the result."""
+        self._unsaved.append(row | {"sample_id": sample_id})
+
     def discard(self, keys: Collection[AnswerKey]) -> None:
         """Cancel the answers for some keys, so that their questions are asked again."""
         for key, rows in self.find_history(keys).items():

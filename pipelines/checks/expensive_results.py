@@ -9,11 +9,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nextscale.infra.errors import ConfirmationError
+from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord, describe, run_of, runs_of
+from nextscale.infra.tables.records import TableRecord, describe, load_operators, runs_with_settings
 from nextscale.operators.operator import asks_model
-from nextscale.operators.vlm.prompt import PROMPTS, read_prompt
+from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
@@ -24,6 +25,7 @@ logger = logging.getLogger(__name__)
 # Work up to these limits is recomputed without asking.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
+_FORMAT_7_PROMPTS = "602563e0c7579e8766f7d6ef8464c8b8"  # Its runs did not record this hash.
 # New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
@@ -81,16 +83,16 @@ def _has_new_keys(comparison: Comparison) -> bool:
 def _downloads_again(storage: Storage, phase: PhaseSpec, record: TableRecord) -> bool:
     """Return whether both a phase and its stored table download images."""
     has_downloads = any(isinstance(operator, DownloadImages) for operator in phase.operators)
-    return has_downloads and DownloadImages.__name__ in _load_operators(storage, record)
+    classes = (operator["class"] for operator in load_operators(storage, record))
+    return has_downloads and DownloadImages.__name__ in classes
 
 
 def count_gpu_s(storage: Storage, record: TableRecord) -> float:
     """Return the GPU seconds of all runs with a table's settings, unless they went into answers."""
-    runs = [run for _, run in runs_of(storage, record.table) if run["row_spec"] == record.row_spec]
-    operators = runs[0]["config"].get("operators", ()) if runs else ()
-    if any(operator.get("engine") in ("vllm", "transformers") for operator in operators):
+    engines = {operator.get("engine") for operator in load_operators(storage, record)}
+    if engines & {"vllm", "transformers"}:
         return 0.0
-    return sum(run.get("gpu_s", 0.0) for run in runs)
+    return sum(run.get("gpu_s", 0.0) for run in runs_with_settings(storage, record))
 
 
 def log_upgrades(storage: Storage, outdated: Sequence[Comparison]) -> None:
@@ -107,7 +109,12 @@ def describe_upgrade(storage: Storage, phase: PhaseSpec, record: TableRecord | N
     """Return how nextscale has changed a phase since its table was stored, or "" if it has not."""
     if record is None or record.row_spec == phase.row_spec:
         return ""
-    earlier_operators = _load_operators(storage, record)
+    earlier_operators = {
+        operator["class"]: operator for operator in load_operators(storage, record)
+    }
+    run = next(runs_with_settings(storage, record), {})
+    bundled = list_bundled()
+    has_new_prompts = run.get("bundled_prompts", _FORMAT_7_PROMPTS) != digest(*bundled)
     for operator in describe({"operators": phase.operators, **phase.spec})["operators"]:
         name = operator["class"]
         earlier = earlier_operators.get(name)
@@ -119,18 +126,10 @@ def describe_upgrade(storage: Storage, phase: PhaseSpec, record: TableRecord | N
 
         # A text that is no longer among our prompts has made way for one that is.
         prompts = dict(_list_prompts(operator))
-        for place, earlier_prompt in _list_prompts(earlier):
-            bundled = {read_prompt(str(path)): path.name for path in PROMPTS.glob("*.txt")}
+        for place, earlier_prompt in _list_prompts(earlier) if has_new_prompts else ():
             if earlier_prompt not in bundled and prompts.get(place) in bundled:
-                return f"nextscale's prompt {bundled[prompts[place]]} differs from the earlier one"
+                return f"this version of nextscale has changed the prompt {bundled[prompts[place]]}"
     return ""
-
-
-def _load_operators(storage: Storage, record: TableRecord) -> dict[str, Any]:
-    """Return the described operators that have computed a table, by the names of their classes."""
-    run = run_of(storage, record)
-    operators = run["config"].get("operators", ()) if run else ()
-    return {operator["class"]: operator for operator in operators}
 
 
 def _list_prompts(described: Any, place: str = "") -> Iterator[tuple[str, str]]:

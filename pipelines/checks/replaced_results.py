@@ -5,9 +5,9 @@ starts. Up to `MAX_ROWS` rows are counted exactly, and more are estimated from a
 """
 
 import random
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -20,9 +20,10 @@ from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_store import Row
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.infra.tables.records import TableRecord, load_operators, load_record
 from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answerer import find_histories
+from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.stored_answers import (
     AnswerKey,
@@ -124,34 +125,65 @@ def _load_batches(job: Job, rows: pa.Table) -> Iterator[pa.Table]:
         yield job.phase.input.load(job.storage, batch)
 
 
+class _Incomplete(NamedTuple):
+    """A sample with unanswered questions."""
+
+    sample_id: str
+    missing: set[AnswerKey]
+    unused: list[Row]  # The stored answers about its id or its media that it does not use.
+    is_in_table: bool  # Whether the stored table has answers for it.
+
+
 def _count_replaced(job: Job, record: TableRecord | None) -> tuple[int, bool]:
     """Return how many requests would replace an earlier answer, and whether that is exact.
 
     ``record`` is the stored table, whatever its settings.
     """
+    if record and not any(map(_has_asked, load_operators(job.storage, record))):
+        record = None
     sample = _sample_rows(job)
     answers = job.open_answers()
     # With other settings, this job still knows which of the stored parts has a sample.
     earlier_job = Job(job.storage, job.phase, record)
-    replacing: set[AnswerKey] = set()  # Equal questions are only paid once.
+    incomplete: list[_Incomplete] = []
     with use_answers(answers):
         for part, rows in sample.rows_by_part.items():
             earlier_rows = earlier_job.old_rows(earlier_job.old_parts(part))
             earlier_ids = set(earlier_rows[job.phase.key].to_pylist())
             for loaded in _load_batches(job, rows):
-                replacing.update(_find_replacing(job, answers, loaded, earlier_ids))
+                incomplete += _find_incomplete(job, answers, loaded, earlier_ids)
     answers.save()  # The search may have given new keys to answers from format 7.
+
+    new_samples = (item for item in incomplete if not item.is_in_table)
+    payers = {row["sample_id"] for item in new_samples for row in item.unused}
+    former_ids = payers - _find_present(job, payers)
+    has_new_settings = record is not None and record.row_spec != job.phase.row_spec
+
+    def is_lost(item: _Incomplete, row: Row) -> bool:
+        # Another dataset, or another sample with the same media, may have other questions.
+        is_own = row["sample_id"] == item.sample_id or row["sample_id"] in former_ids
+        is_from_table = row["table"] == job.phase.table or has_new_settings
+        return item.is_in_table or (is_own and is_from_table)
+
+    replacing: set[AnswerKey] = set()  # Equal questions are only paid once.
+    for item in incomplete:
+        lost = {row["question"] for row in item.unused if is_lost(item, row)}
+        replacing.update(sorted(item.missing)[: len(lost)])
     return round(len(replacing) * sample.weight), sample.weight == 1
 
 
-def _find_replacing(
-    job: Job, answers: StoredAnswers, loaded: pa.Table, earlier_ids: set[str]
-) -> Iterator[AnswerKey]:
-    """Yield the unanswered questions of a batch whose samples would lose an earlier answer.
+def _has_asked(operator: dict[str, Any]) -> bool:
+    """Return whether a described operator, or the one that it wraps, asks a model."""
+    operator = operator.get("operator", operator)
+    if "engine" in operator:
+        return operator["engine"] not in ("given", "none")
+    return operator["class"] in (GenerateImages.__name__, GenerateEdits.__name__)
 
-    An answer belongs to the table if that has paid for it, or if it has a row for the sample
-    (``earlier_ids``). Another dataset may ask other questions about the same media at any time.
-    """
+
+def _find_incomplete(
+    job: Job, answers: StoredAnswers, loaded: pa.Table, earlier_ids: set[str]
+) -> Iterator[_Incomplete]:
+    """Yield the samples of a batch that need requests. The stored table has ``earlier_ids``."""
     keys_by_sample, histories = _look_up_questions(job, answers, loaded)
     found = select_answers(histories)
     incomplete = {id_: keys for id_, keys in keys_by_sample.items() if keys - found.keys()}
@@ -166,19 +198,25 @@ def _find_replacing(
     for sample_id, keys in incomplete.items():
         names = {sample_id, *(key.subject for key in keys)}
         rows = without_discarded(row for name in names for row in rows_by_name[name])
+        kinds = {key.kind for key in keys}
         # An answer from format 7 may be stored under two keys, so its text identifies it.
         texts_in_use = {found[key].text for key in keys if key in found}
-        is_in_table = sample_id in earlier_ids
-        lost = {
-            (row["kind"], row["question"])
-            for row in rows
-            if row["text"] not in texts_in_use and (is_in_table or row["table"] == job.phase.table)
-        }
-        num_lost = Counter(kind for kind, _ in lost)
-        for key in sorted(keys - found.keys()):
-            if num_lost[key.kind] > 0:
-                num_lost[key.kind] -= 1
-                yield key
+        unused = [row for row in rows if row["kind"] in kinds and row["text"] not in texts_in_use]
+        yield _Incomplete(sample_id, keys - found.keys(), unused, sample_id in earlier_ids)
+
+
+def _find_present(job: Job, sample_ids: set[str | None]) -> set[str]:
+    """Return those of some ids that the sources of a phase have now."""
+    kinds = (Tables.SAMPLES, Tables.LINKS)
+    tables = (record for record in job.phase.inputs if parse_table(record.table).kind in kinds)
+    paths = [path for record in tables for path in record.paths()]
+    if not sample_ids or not paths:
+        return set()
+    with databases.borrow(job.storage, *databases.machine_limits()) as con:
+        con.register("wanted", pa.table({"sample_id": pa.array(list(sample_ids), pa.string())}))
+        rows = scan_files(job.storage, paths)
+        query = f"SELECT sample_id FROM {rows} SEMI JOIN wanted USING (sample_id)"
+        return {sample_id for (sample_id,) in con.execute(query).fetchall()}
 
 
 def _look_up_questions(

@@ -27,13 +27,15 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
+from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import PARTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.operator import asks_server
+from nextscale.operators.operator import asks_model, asks_server
+from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.asking import ask_servers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
@@ -149,6 +151,8 @@ def run_phase(
         "followers": [follower.phase.table for follower in phase.followers],
         **costs.to_dict(retry),
     }
+    if any(map(asks_model, phase.operators)):  # Later versions can tell whether they have changed.
+        run_details["bundled_prompts"] = digest(*list_bundled())
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
     for path in cost_files:  # The run's record now contains these costs.
         storage.remove(path)

@@ -15,6 +15,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, SOURCE_TEXTS, sample_id
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.answer_files import has_former_answers
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
@@ -231,15 +232,16 @@ def recaption_images(
     caption = _build_recipe(ImageRecipe, **sections).captions.operator
     probe = Probe(crop_bars=crop_bars)
     media = Media(column, "bytes", crop_bars) if caption.asks_model else None
-    operators = (*with_encoders([replace(caption, probe=probe)]), FailBadCaptions())
+    storage = _open(workspace)
+    draws_by_file = storage is None or not has_former_answers(storage)
+    caption = replace(caption, probe=probe, draws_by_file=draws_by_file)
+    operators = (*with_encoders([caption]), FailBadCaptions())
     if caption.encoder:
         operators = (probe, *operators)
     # A model only needs the given caption if its prompt quotes it.
     quoted = {name for style in caption.all_styles for name in style.reads}
     defaults = {} if "caption" in quoted else {"caption": None}
-    step = Step(
-        "recaption", operators, results_of([caption]), media, defaults, workspace=_open(workspace)
-    )
+    step = Step("recaption", operators, results_of([caption]), media, defaults, workspace=storage)
     return map_step(dataset, step, batch_rows, options)
 
 

@@ -19,12 +19,12 @@ import nextscale
 from nextscale.infra.image import pixels
 from nextscale.infra.tables.answer_files import MERGED_FILES
 from nextscale.operators.image import probe
-from nextscale.operators.vlm import shown, stored_answers
+from nextscale.operators.vlm import prompt, shown, stored_answers
 from nextscale.operators.vlm.caption import Caption
-from nextscale.pipelines.checks import expensive_results, replaced_results
+from nextscale.pipelines.checks import replaced_results
 from tests.answers import CountingServer, draw_png, read_answers, write_tar
 from tests.chat_server import answer_trial, chat_server
-from tests.pipelines.projects import HASHES, command, save_recipe, save_rows, select
+from tests.pipelines.projects import HASHES, command, conversation, save_recipe, save_rows, select
 from tests.upgrades.write_workspace import write_clip
 
 RUBRIC = "quality (1 to 5): Is the image sharp?"
@@ -198,6 +198,36 @@ def test_other_questions_of_another_dataset_and_growth_need_no_confirmation(serv
     # A copy owns the answers that it has found, although another table has paid for them.
     curate(server, name="copy")
     assert "again for 6 answers" in curate(server, name="copy", captions={"seed": 1}, status=2)
+    Path("crawl/0.tar").rename("crawl/moved.tar")
+    assert "again for 6 answers" in curate(server, name="copy", captions={"seed": 1}, status=2)
+
+
+@pytest.mark.usefixtures("asks_at_once")
+def test_known_images_with_other_hints_are_growth_unless_the_earlier_ones_are_gone(server):
+    hinted = {"prompt": "Describe {caption}."}
+    write_tar("crawl/0.tar", range(3))
+    curate(server, captions=hinted)
+    write_tar("crawl/1.tar", range(3), text="Page")
+    curate(server, captions=hinted)
+    shutil.rmtree("crawl")
+    write_tar("crawl/2.tar", range(3), text="Leaf")
+    assert "again for 3 answers" in curate(server, captions=hinted, status=2)
+
+
+def test_a_moved_image_draws_the_same_style(server):
+    styles = [{"name": name, "prompt": f"Describe it in a {name} way."} for name in ("new", "old")]
+    write_tar("crawl/0.tar", range(12))
+    curate(server, captions={"styles": styles})
+    Path("crawl/0.tar").rename("crawl/1.tar")
+    curate(server, captions={"styles": styles})
+    assert server.take_count() == 12
+    assert select("SELECT DISTINCT style FROM captions") == ["new", "old"]
+
+
+def test_a_change_to_a_bundled_prompt_is_not_blamed_on_an_upgrade(server):
+    write_tar("crawl/0.tar", range(2))
+    curate(server, captions={"prompt": "Describe it."})
+    assert "nextscale has changed" not in curate(server, captions={"prompt": "tags.txt"})
 
 
 @pytest.mark.usefixtures("asks_at_once")
@@ -219,11 +249,10 @@ def test_a_change_of_ours_replaces_no_text_without_a_question(server, monkeypatc
     curate(server)
     server.take_count()
     if is_prompt:
-        prompts = shutil.copytree(expensive_results.PROMPTS, Path("prompts"))
+        prompts = shutil.copytree(prompt.PROMPTS, Path("prompts"))
         (prompts / "describe.txt").write_text("Describe the image better.")
-        monkeypatch.setattr("nextscale.operators.vlm.prompt.PROMPTS", prompts)
-        monkeypatch.setattr(expensive_results, "PROMPTS", prompts)
-        assert "3 answers of a model, because nextscale's prompt" in curate(server, status=2)
+        monkeypatch.setattr(prompt, "PROMPTS", prompts)
+        assert "nextscale has changed the prompt describe.txt" in curate(server, status=2)
     else:
         monkeypatch.setattr(Caption, "version", Caption.version + 1)
         assert "3 answers" in curate(server, captions={"temperature": 0.5}, status=2)
@@ -409,6 +438,34 @@ def test_generated_images_survive_outages_estimates_gc_and_takedowns_of_others(s
     generate([*captions, captions[1]], "--yes")  # A repeated prompt asks for another image.
     assert server.take_count() == 1
     assert "again for 20 answers" in generate([*captions, captions[1]], model="other", status=2)
+
+
+def test_a_generated_image_whose_file_is_gone_is_generated_again(server):
+    Path("prompts").mkdir()
+    pq.write_table(pa.table({"caption": ["A red boat."]}), "prompts/0.parquet")
+    generate = {"operator": server.settings()}
+    command("curate", save_recipe("prompts", "parquet", generate=generate))
+    shutil.rmtree("workspace/media")
+    command("curate", save_recipe("copy", "parquet", {"path": "prompts"}, generate=generate))
+    assert server.take_count() == 2
+    assert select("SELECT status FROM results WHERE dataset = 'copy'") == ["kept"]
+
+
+def test_a_takedown_finds_the_verdicts_about_pixels_that_another_name_has_paid_for(server):
+    Path("chats").mkdir()
+    for number in range(20):
+        Path(f"chats/{number}.png").write_bytes(draw_png(number))
+    save_rows("chats/rows.jsonl", [conversation([f"{n}.png"], f"Sheet {n}.") for n in range(20)])
+    judge = {"name": "judge", "all_images": True, "operators": with_judge(server)[1]["operators"]}
+    images = {"name": "images", "operators": ["web_images"]}
+    sections = {"media": "conversation", "scores": [images, judge]}
+    command(
+        "estimate", save_recipe("trial", "jsonl", {"path": "chats"}, **sections), "--rows", "20"
+    )
+    command("curate", save_recipe("chats", "jsonl", **sections))
+    assert server.take_count() == 20
+    command("forget", "chats.yaml", "--where", "table_row = 'rows.jsonl#0'", "--verify")
+    assert len({row["text"] for row in read_answers("workspace")}) == 19
 
 
 def test_a_judge_does_not_take_changed_pixels_for_their_file(server):

@@ -15,6 +15,7 @@ from nextscale.infra.tables.answer_files import PIXEL_KEYS
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.record_format import FORMAT, OLDEST_FORMAT
 from nextscale.infra.training.log import LOG, read_log
+from nextscale.operators.vlm.caption_style import FilledStyle, Style, draw_styles
 from nextscale.pipelines.checks import replaced_results
 from nextscale.pipelines.stages.score.fitted.labels import load_labels
 from nextscale.pipelines.upgrade import needs_upgrade, upgrade_workspace
@@ -145,6 +146,34 @@ def test_a_takedown_reaches_the_earlier_answers(facts):
     texts = [row["text"] for row in read_answers("workspace")]
     assert len(texts) == len(facts["answered"]) - 2 * 2  # Both takedowns remove two answers.
     assert not any(text.endswith(f"pattern {earlier.LABELLED}.") for text in texts)
+
+
+def test_a_takedown_reaches_an_earlier_answer_that_a_moved_image_uses(facts):
+    number = next(
+        number for _, number in facts["answered"] if number in earlier.PATTERNS["estimated"]
+    )
+    Path("estimated/00000.tar").rename("estimated/moved.tar")
+    command("curate", "estimated.yaml")
+    command("forget", "estimated.yaml", "--where", f"caption = 'Alt text {number}'")
+    assert not any(row["text"].endswith(f"pattern {number}.") for row in read_answers("workspace"))
+
+
+def test_generated_images_are_upgraded_after_a_takedown(server):
+    path = Path("workspace/samples/painted/_table.json")
+    # A takedown has marked a table of samples as outdated in this way.
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"fingerprint": ""}))
+    command("curate", copy_recipe("painted"))
+    assert server.answered == []
+
+
+def test_an_upgraded_workspace_draws_caption_styles_by_id_as_before():
+    styles = [{"name": name, "prompt": f"Describe it in a {name} way."} for name in ("new", "old")]
+    command("curate", "stopped.yaml", f"captions.operator.styles={json.dumps(styles)}")
+    candidates = [FilledStyle(Style(**style), "") for style in styles]
+    for sample_id, style in select(
+        "SELECT sample_id, style FROM captions WHERE dataset = 'stopped'"
+    ):
+        assert style == draw_styles(candidates, sample_id, seed=0, count=1)[0].style.name
 
 
 def test_an_upgrade_that_is_killed_before_any_change_loses_nothing(facts, monkeypatch):

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SOURCE_TEXT_SCORES
+from nextscale.infra.tables.answer_files import has_former_answers
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
@@ -73,7 +74,8 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     needs_images = has_model or bool(scorers)
     probe = replace(recipe.probe, full_size=False)
     if has_model:
-        caption = replace(caption, probe=probe)
+        draws_by_file = bool(caption.styles) and not has_former_answers(recipe.storage)
+        caption = replace(caption, probe=probe, draws_by_file=draws_by_file)
     needs_crops = has_model and probe.crop_bars
     scores = score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)

@@ -4,6 +4,7 @@ import random
 from pathlib import Path
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.store.s3 import S3Client
@@ -126,6 +127,20 @@ def test_a_damaged_file_gives_no_wrong_result_and_only_costs_its_own(tmp_path, c
         assert texts_of(others) <= found <= texts_of([*range(num_rows), *others])
     [line] = capsys.readouterr().err.splitlines()
     assert f"{path} is damaged" in line
+
+
+def test_deleting_a_row_of_a_damaged_file_keeps_its_intact_row_groups(tmp_path):
+    storage = Storage(str(tmp_path))
+    AnswerStore(storage).add(make_rows(range(3 * GROUP_ROWS)))
+    [file] = list_files(storage)
+    chunk = pq.read_metadata(storage.path(file.path)).row_group(1).column(1)
+    content = bytearray(storage.read(file.path))
+    content[chunk.data_page_offset - 5] ^= 1  # This is the end of the column's dictionary.
+    storage.write(file.path, content)
+
+    answer_files.delete_rows(storage, file, np.array([0]))
+    kept = [*range(1, GROUP_ROWS), *range(2 * GROUP_ROWS, 3 * GROUP_ROWS)]
+    assert find_texts(AnswerStore(storage), range(3 * GROUP_ROWS)) == texts_of(kept)
 
 
 def test_a_merge_keeps_a_damaged_file_and_its_neighbours(tmp_path):

@@ -23,7 +23,7 @@ from nextscale.infra.sql.catalog_file import write_catalog
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.answer_files import ANSWERS, AnswerFile
+from nextscale.infra.tables.answer_files import ANSWERS, FORMER_ANSWERS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
@@ -46,7 +46,11 @@ from nextscale.pipelines.tools.pages.html import is_own_page
 from nextscale.pipelines.tools.reports.search import index
 from nextscale.pipelines.tools.workspace.forget.condition import METADATA
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
-from nextscale.pipelines.tools.workspace.forget.purge_answers import affected_answers, purge_answers
+from nextscale.pipelines.tools.workspace.forget.purge_answers import (
+    AffectedAnswers,
+    affected_answers,
+    purge_answers,
+)
 from nextscale.pipelines.tools.workspace.forget.purge_downloads import (
     Ranges,
     affected_downloads,
@@ -102,7 +106,7 @@ class Places:
     """The files that a takedown must change or delete. Finished packs are found separately."""
 
     rows: dict[str, dict[str, Rows]]  # The affected row numbers, by table and then by file.
-    answers: dict[AnswerFile, Rows]  # The affected row numbers in each file of paid results.
+    answers: AffectedAnswers
     downloads: dict[str, Ranges]  # The byte ranges to keep in each affected file of downloads.
     exports: list[ExportPurge]
     others: dict[str, str]  # The files to delete entirely, in order, each with a description.
@@ -372,9 +376,11 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
             yield f"  {table:<30} {', '.join(amounts)}"
 
     yield from describe_trained_runs(storage, removal.documents)
-    num_answers = sum(len(rows) for rows in places.answers.values())
+    num_answers = sum(len(rows) for rows in places.answers.rows.values())
     if num_answers:
         yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
+    if own_files(storage, FORMER_ANSWERS):  # Only a dry run does not upgrade the workspace.
+        yield f"  {FORMER_ANSWERS:<30} their stored answers"
     if places.downloads:
         yield f"  {'media':<30} downloaded images in {len(places.downloads):,} files"
     for purge in places.exports:
@@ -429,7 +435,8 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     """
     storage = recipe.storage
     places = places or find_places(storage, removal)
-    removal.save(storage)  # Mark the takedown as pending, so that it resumes after a crash.
+    # Mark the takedown as pending, so that it resumes after a crash.
+    replace(removal, hashes=removal.hashes | places.answers.pixel_hashes).save(storage)
     forgotten.add(storage, removal.blocked)
 
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
@@ -449,5 +456,5 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     write_catalog(storage)  # The old catalog refers to the files that are deleted next.
     for path in replaced_files:
         storage.remove(path)
-    purge_answers(storage, places.answers)
+    purge_answers(storage, places.answers.rows)
     purge_downloads(storage, places.downloads)

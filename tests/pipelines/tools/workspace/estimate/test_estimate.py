@@ -118,7 +118,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     assert "price:" in rows
 
     # The estimate stores the model's answers, so the real run does not request them again.
-    assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["leases", "answers"]
+    assert {path.name for path in (tmp_path / "workspace").iterdir()} == {"leases", "answers"}
     # The server rotates `answers` with each request, so the first item reveals any new request.
     [next_answer, *_] = answers
     assert next_answer != "Boat number 0 leaves the harbour at night."
