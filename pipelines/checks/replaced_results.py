@@ -1,7 +1,8 @@
 """Ask for confirmation before a phase pays for results that the workspace has in another form.
 
 What a phase will request depends on the tables before it, so this is checked just before the phase
-starts. Up to `MAX_ROWS` rows are counted exactly, and more are estimated from a sample.
+starts. Up to `MAX_ROWS` rows in `MAX_PARTS` parts are counted exactly, and more are estimated from
+a sample.
 """
 
 import random
@@ -39,7 +40,7 @@ from nextscale.pipelines.checks.expensive_results import (
     describe_upgrade,
 )
 from nextscale.pipelines.engine.job import Job, make_job
-from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.questions import list_questions
 from nextscale.pipelines.engine.reuse import OLD, split_part
@@ -65,7 +66,7 @@ def protect_paid_results(recipe: Recipe, table: Table) -> None:
 
     The inputs of the table must be up to date.
     """
-    if not isinstance(table, PhaseSpec):
+    if not isinstance(table, Phase):
         return
     if isinstance(table.input, SampleInput) and table.input.hashes_contents:
         _protect_renamed_samples(recipe, table)
@@ -73,9 +74,8 @@ def protect_paid_results(recipe: Recipe, table: Table) -> None:
         _protect_answers(recipe.storage, table)
 
 
-def _protect_answers(storage: Storage, phase: PhaseSpec) -> None:
+def _protect_answers(storage: Storage, phase: Phase) -> None:
     """Raise ConfirmationError if a phase would pay again for answers about the same samples."""
-    assert isinstance(phase, Table)
     record = stored(storage, phase)
     has_started = bool(storage.names(phase.table))
     if not has_started or is_up_to_date(phase, record):
@@ -241,12 +241,11 @@ def _look_up_questions(
     return keys_by_sample, histories
 
 
-def _protect_renamed_samples(recipe: Recipe, phase: PhaseSpec) -> None:
+def _protect_renamed_samples(recipe: Recipe, phase: Phase) -> None:
     """Raise ConfirmationError if new samples are earlier ones, whose GPU work would be repeated.
 
     ``phase`` is the first table of a source's scores, which has the hashes of their contents.
     """
-    assert isinstance(phase, Table)
     storage = recipe.storage
     record = stored(storage, phase)
     if is_up_to_date(phase, record):
