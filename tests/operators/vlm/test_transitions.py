@@ -319,8 +319,8 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
         "empty",
         "too_few_frames",
     ]
-    # The successful transitions of a failed clip are kept.
-    assert texts(result) == [[SAID, SAID], *[[None, SAID]] * 4, None, None, None]
+    # A failed clip keeps its successful transitions. A bad frame fails those that would show it.
+    assert texts(result) == [[SAID, SAID], *[[None, SAID]] * 4, [None], [None], None]
     failed = result["transitions"][2].as_py()[0]["error"]
     assert failed == result["error"][2].as_py()
     assert (failed["stage"], failed["message"]) == ("caption", "HTTP 500: down")
