@@ -325,7 +325,8 @@ class Replay:
         request = ("--where", f"sample_id = '{sample.id}'", "--keep-copies", "--yes")
         self.driver.run_command("forget", *request)
         model.forgotten_keys.add(model.key_of(sample))
-        if "warning" not in self.driver.output:
+        # Despite the warning, a row that names the same file is recognised as a duplicate.
+        if "warning" not in self.driver.output or "includes the duplicate" in self.driver.output:
             self._note_removal({model.parts_of(sample.row.content).whole})
 
     def forget_item(self, number: int, with_copies: bool) -> None:
