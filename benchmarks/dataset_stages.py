@@ -31,7 +31,8 @@ from PIL import Image
 import nextscale
 from nextscale.examples.own_tokenizer import Mosaic
 from nextscale.infra import cluster
-from nextscale.infra.schema import ERROR_TYPE, TOKENS, doc_id, sample_id, uniform
+from nextscale.infra.draws import Purpose, uniform
+from nextscale.infra.schema import ERROR_TYPE, TOKENS, doc_id, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -103,7 +104,10 @@ def with_plain_script(source: Path, workspace: str) -> int:
 
     def tokenize(batch: pa.Table) -> pa.Table:
         rows = batch.select(["sample_id", "topic"]).to_pylist()
-        is_kept = [uniform(row["sample_id"], 0) < KEEP_RATES.get(row["topic"], 1) for row in rows]
+        is_kept = [
+            uniform(Purpose.RESAMPLING, row["sample_id"]) < KEEP_RATES.get(row["topic"], 1)
+            for row in rows
+        ]
         batch = Caption()(batch.filter(is_kept)).drop_columns("num_tokens")
         ids = [doc_id("data", "t2i", [id_]) for id_ in batch["sample_id"].to_pylist()]
         batch = batch.append_column("doc_id", pa.array(ids, pa.string()))

@@ -696,19 +696,3 @@ def vocabulary_id(source: str) -> str:
         raise ConfigError(f"folder {source} does not contain a text tokenizer: expected {names}")
     hashes = [hashlib.sha256(file.read_bytes()).hexdigest() for file in files]
     return digest("text", "folder", *hashes)
-
-
-def uniform(id_: str, seed: int) -> float:
-    """Return a reproducible pseudo-random number in [0, 1) for an id and a seed.
-
-    The number is the first 8 bytes of md5(seed || id), divided by 2^64. To sample rows with
-    probability p, test ``uniform(id, seed) < p``. Random choices use this function so that they
-    never depend on the order of rows. `uniform_sql` computes the same number in SQL.
-    """
-    value = hashlib.md5(f"{seed}{id_}".encode(), usedforsecurity=False).digest()[:8]
-    return int.from_bytes(value, "big") / 2**64
-
-
-def uniform_sql(id_column: str, seed: int) -> str:
-    """Return the DuckDB expression of `uniform` for the column ``id_column``."""
-    return f"(('0x' || substr(md5('{seed}' || {id_column}), 1, 16))::UBIGINT::DOUBLE / 2.0**64)"

@@ -12,7 +12,7 @@ built-in operators follow these rules:
 - Weights are loaded with `cache_models`, which notices changed files. A cache that is keyed by the
   path alone would store results of old weights under the fingerprint of new ones.
 - A row's result does not depend on the other rows. Random choices hash the seed and the row's id
-  (`infra.schema.uniform`), and networks run on padded batches (`models.fixed_batches`).
+  (`infra.draws`), and networks run on padded batches (`models.fixed_batches`).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -11,7 +11,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.schema import CHOICES, uniform
+from nextscale.infra.draws import Purpose, uniform
+from nextscale.infra.schema import CHOICES
 
 CHOICE_COLUMN = f"segments.list.element.{CHOICES}"
 """The Parquet column of a tokens table that contains the alternative texts."""
@@ -70,7 +71,7 @@ def choice_of(doc_id: str, repeat: int, weights: tuple[float, ...]) -> int:
     The repeats cycle through the texts in proportion to ``weights``. Each document starts at a
     random point of the cycle, so the weights also hold over documents that are used only once.
     """
-    first_turn = int(uniform(f"{doc_id}/choice", 0) * _NUM_TURNS)
+    first_turn = int(uniform(Purpose.CAPTION_CHOICE, doc_id) * _NUM_TURNS)
     return int(_turns(weights)[(first_turn + repeat) % _NUM_TURNS])
 
 

@@ -39,7 +39,7 @@ def order_keys(
 
 
 def _hash_ids(doc_ids: abc.Sequence[str], seed: int) -> UInt64:
-    """Return a seeded 64-bit hash of each id. Unlike MD5 in `infra.schema`, this is vectorised."""
+    """Return a seeded 64-bit hash of each id. Unlike MD5 in `infra.draws`, this is vectorised."""
     hashes = np.empty(len(doc_ids), np.uint64)
     for start in range(0, len(doc_ids), _BATCH_SIZE):
         batch = slice(start, start + _BATCH_SIZE)

@@ -17,8 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import ArrayLike, NDArray
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import make_schema, uniform
+from nextscale.infra.schema import make_schema
 from nextscale.infra.sequence.segments import STORED_COUNTS
 from nextscale.packing.choices import CHOICE_COLUMN, choose_texts, has_choices
 from nextscale.packing.cost import Coefficients, cost
@@ -234,7 +235,8 @@ def _sample_caption_drops(
             f"{doc_id}/{number}" if number else doc_id
             for doc_id, number in zip(doc_ids, repeat[prompted].tolist(), strict=True)
         )
-        is_dropped[prompted] = [uniform(key, slicing.seed) < slicing.drop_captions for key in keys]
+        draws = [uniform(Purpose.DROPPED_PROMPT, key, slicing.seed) for key in keys]
+        is_dropped[prompted] = np.array(draws) < slicing.drop_captions
     return is_dropped
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 import duckdb
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -109,7 +109,8 @@ def _random_subset(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> Subs
     """
     seed += _FIRST_SUBSET_SEED
     [(limit,)] = con.execute(
-        f"SELECT {uniform_sql('sample_id', seed)} FROM selected_0 ORDER BY 1 LIMIT 1 OFFSET {size}"
+        f"SELECT {uniform_sql(Purpose.RANDOM_ARM, 'sample_id', seed)} FROM selected_0 "
+        f"ORDER BY 1 LIMIT 1 OFFSET {size}"
     ).fetchall()
     return Subset(seed, limit)
 

@@ -14,11 +14,11 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow.compute as pc
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_file
 from nextscale.infra.networks.devices import choose_device
-from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables.names import Tables
@@ -156,7 +156,8 @@ def _read_originals(recipe: Recipe, ids: Sequence[str], limit: int, seed: int) -
     with catalog.connect(storage) as con:
         chosen = con.execute(
             f"SELECT sample_id FROM {scan(storage, decisions)} WHERE {condition} "
-            f"ORDER BY {uniform_sql('sample_id', seed)}, sample_id LIMIT {limit}",
+            f"ORDER BY {uniform_sql(Purpose.TOKENIZER_COMPARISON, 'sample_id', seed)}, sample_id "
+            f"LIMIT {limit}",
             list(ids),
         ).fetchall()
         samples = look_up(con, recipe.dataset, [id_ for (id_,) in chosen])

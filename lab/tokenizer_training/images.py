@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra import schema
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError, Pixels
@@ -112,8 +112,7 @@ class ImageDataset(Sequence[NamedImage]):
     def random_subset(self, count: int, seed: int) -> "ImageDataset":
         """Select at most ``count`` images by seeded hashes of their names, keeping their order."""
         names = (name.as_py() for name in self.names)
-        # The arbitrary prefix makes these hashes independent of the hashes in `split`.
-        hashes = np.array([schema.uniform(f"some {name}", seed) for name in names])
+        hashes = np.array([uniform(Purpose.TOKENIZER_SUBSET, name, seed) for name in names])
         mask = np.zeros(len(self), bool)
         mask[np.argsort(hashes, kind="stable")[:count]] = True
         return self.where(mask)
@@ -205,9 +204,12 @@ def split(
         seed: The seed of the hash.
     """
     names = (name.as_py() for name in images.names)
-    held_out = np.array(
-        [fnmatch(name, pattern) and schema.uniform(name, seed) < fraction for name in names], bool
-    )
+
+    def is_held_out(name: str) -> bool:
+        draw = uniform(Purpose.TOKENIZER_VALIDATION, name, seed)
+        return fnmatch(name, pattern) and draw < fraction
+
+    held_out = np.array([is_held_out(name) for name in names], bool)
     return images.where(~held_out), images.where(held_out)
 
 

@@ -7,9 +7,10 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import CHOICES, CORRECTED, SOURCE_TEXTS, uniform
+from nextscale.infra.schema import CHOICES, CORRECTED, SOURCE_TEXTS
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.blurred_boxes import read_boxes
@@ -167,8 +168,7 @@ class ImageText:
         """Return the segments of an i2t document: input image, optional question, and answer."""
         segments = [image | {"role": "condition", "loss": False}]
         if self.prompts:
-            # The suffix keeps this draw independent of the task, which may be drawn by the bare id.
-            draw = uniform(f"{sample_id}:prompt", self.seed)
+            draw = uniform(Purpose.QUESTION, sample_id, self.seed)
             prompt = self.prompts[int(draw * len(self.prompts))]
             segments.append({"kind": "text", "text": prompt, "loss": False, "sample_id": sample_id})
         return [*segments, text]

@@ -11,9 +11,10 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import PathOrName
-from nextscale.infra.schema import CHOICES, uniform
+from nextscale.infra.schema import CHOICES
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, failed_checks
 from nextscale.operators.vlm.prompt import (
@@ -186,7 +187,7 @@ def draw_styles(
     weights = {filled.style.name: filled.style.weight for filled in styles}
 
     def sort_key(name: str) -> tuple[float, str]:
-        draw = uniform(f"{sample_id}/{name}", seed)
+        draw = uniform(Purpose.CAPTION_STYLE, sample_id, seed, option=name)
         priority = -math.log(draw) / weights[name] if draw > 0 else math.inf
         return priority, name
 

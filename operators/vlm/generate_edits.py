@@ -36,12 +36,12 @@ class GenerateEdits(GenerateImages):
         inputs: list[bytes] = batch["input_bytes"][row].as_py()
         return inputs
 
-    def _request(self, prompt: str, inputs: Sequence[bytes]) -> Request[bytes]:
+    def _request(self, body: dict[str, Any], inputs: Sequence[bytes]) -> Request[bytes]:
         images = tuple(_encode_png(decode(data, SHORT_SIDE).rgb) for data in inputs)
-        return Request("/images/edits", self._body(prompt), read_image, images)
+        return Request("/images/edits", body, read_image, images)
 
     def _test_request(self) -> Request[bytes]:
-        return self._request(TEST_PROMPT, [_encode_png(draw_image(1))])
+        return self._request(self._body(TEST_PROMPT), [_encode_png(draw_image(1))])
 
     def _point_to(self, batch: pa.Table, images: Mapping[int, Mapping[str, Any]]) -> pa.Table:
         """Make each image the last of its row's ``files``, which is the output."""

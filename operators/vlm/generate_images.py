@@ -29,6 +29,7 @@ from nextscale.operators.vlm.stored_answers import (
     AnswerKey,
     StoredAnswers,
     current_answers,
+    with_own_seed,
 )
 from nextscale.operators.vlm.trial import require_answer
 from nextscale.operators.web.download_images import (
@@ -67,7 +68,8 @@ class GenerateImages(Endpoint):
     model: str = field()  # Name of the model on the server.
     # Image width and height in pixels, in the endpoint's notation. With null, the server chooses.
     size: str | None = "1024x1024"
-    # Further fields of the request, such as ``quality: high`` or ``seed: 0``.
+    # Further fields of the request, such as ``quality: high``. Each request derives its own seed
+    # from a ``seed``.
     options: dict[str, Any] = field(default_factory=dict)
     workspace: str = ""  # Workspace to which the images are written. Set automatically.
     blocklist: Blocklist | None = None  # Listed inputs are never sent. Set automatically.
@@ -151,9 +153,8 @@ class GenerateImages(Endpoint):
         requests = {}
         for key, row in rows.items():
             try:
-                requests[key] = self._request(
-                    batch["caption"][row].as_py(), self._inputs(batch, row)
-                )
+                body = with_own_seed(self._body(batch["caption"][row].as_py()), key)
+                requests[key] = self._request(body, self._inputs(batch, row))
             except DecodeError as error:
                 answers[key] = Answer.from_error(error.type, f"an input image: {error}", _STAGE)
         if not requests:
@@ -218,11 +219,11 @@ class GenerateImages(Endpoint):
         """Return the image files that a row's request contains."""
         return []
 
-    def _request(self, prompt: str, inputs: Sequence[bytes]) -> Request[bytes]:
-        return Request("/images/generations", self._body(prompt), read_image)
+    def _request(self, body: dict[str, Any], inputs: Sequence[bytes]) -> Request[bytes]:
+        return Request("/images/generations", body, read_image)
 
     def _test_request(self) -> Request[bytes]:
-        return self._request(TEST_PROMPT, [])
+        return self._request(self._body(TEST_PROMPT), [])
 
     def _point_to(self, batch: pa.Table, images: Mapping[int, Mapping[str, Any]]) -> pa.Table:
         """Return the batch with the location of each row's generated image."""

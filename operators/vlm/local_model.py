@@ -56,7 +56,7 @@ class LocalModel:
         ``options`` are further arguments for transformers' ``generate``. An answer that starts to
         repeat itself is stopped, and gets the finish reason "loop".
         """
-        parameters = questions[0].parameters
+        parameters = questions[0].sent_parameters
         inputs = self._inputs(questions)
         prompt_length = inputs["input_ids"].shape[1]
         sampling: dict[str, Any] = {"do_sample": parameters["temperature"] > 0}

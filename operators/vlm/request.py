@@ -25,7 +25,7 @@ from nextscale.operators.vlm.cleaning import clean_description
 from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.prompt import read_prompt
 from nextscale.operators.vlm.shown import SHORT_SIDE, hash_pixels, views_of
-from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, Kind
+from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, Kind, with_own_seed
 
 JPEG_QUALITY = 90
 # `extra_body` must not override these request fields.
@@ -70,7 +70,8 @@ class RequestParameters(Endpoint):
     prompt: PathOrName = "describe.txt"
     max_tokens: int = 200  # Maximum length of an answer, in tokens.
     temperature: float = 0.0  # Sampling temperature. At 0, the model takes the likeliest token.
-    seed: int | None = 0  # Sampling seed. If null, requests contain no seed.
+    # Each request gets its own seed, a hash of this one and the question. Null sends no seed.
+    seed: int | None = 0
     # Expected language (ISO 639-1) for the check `language`. Default: not checked.
     language: str | None = None
     # Maximum characters of a value that is inserted into a prompt. Longer values are truncated, and
@@ -328,6 +329,11 @@ class Question:
     def max_tokens(self) -> int:
         return int(self.parameters["max_tokens"])
 
+    @property
+    def sent_parameters(self) -> dict[str, Any]:
+        """The ``parameters`` with its own seed, so that similar questions sample differently."""
+        return with_own_seed(self.parameters, self.key)
+
     @cached_property
     def key(self) -> AnswerKey:
         """What the answer is stored under. It depends neither on pixels nor on the wire format."""
@@ -361,7 +367,7 @@ class Question:
         """Return the request body, with the images as JPEGs of at most `SHORT_SIDE` pixels."""
         urls = map(_data_url, self.images)
         images = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
-        return {"messages": self.messages(images), **self.parameters}
+        return {"messages": self.messages(images), **self.sent_parameters}
 
     def messages(self, images: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return a chat with one user message: each image after its label, and then the prompt.

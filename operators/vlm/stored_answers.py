@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
+from nextscale.infra.draws import Purpose, derive_seed
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import PIXEL_KEYS, Indexed
 from nextscale.infra.tables.answer_store import AnswerStore, Row
@@ -35,6 +36,17 @@ class AnswerKey(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.question}-{self.max_tokens}"
+
+
+def with_own_seed(fields_of_request: Mapping[str, Any], key: AnswerKey) -> dict[str, Any]:
+    """Return a request's fields, with any ``seed`` replaced by a hash of it and the question.
+
+    A negative seed stays, because some servers take it as a request for a random one.
+    """
+    seed = fields_of_request.get("seed")
+    if not isinstance(seed, int) or seed < 0:
+        return dict(fields_of_request)
+    return {**fields_of_request, "seed": derive_seed(Purpose.REQUEST, key.question, seed)}
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.draws import Purpose, derive_seed
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.schema import CONTENT_HASHES
 from nextscale.infra.sql import databases
@@ -95,7 +96,7 @@ def _protect_answers(storage: Storage, phase: Phase) -> None:
 
 def _sample_rows(job: Job) -> _Sample:
     """Choose up to `MAX_ROWS` of the rows to compute, from up to `MAX_PARTS` outdated parts."""
-    rng = random.Random(0)
+    rng = random.Random(derive_seed(Purpose.REPLACED_RESULTS))
     outdated = [number for number in range(job.phase.num_parts) if job.current(number) is None]
     parts = sorted(rng.sample(outdated, min(len(outdated), MAX_PARTS)))
     num_rows = {}

@@ -20,8 +20,8 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import uniform_sql
 from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 
 # These constants define `cap_for_skew`.
@@ -97,7 +97,7 @@ class Balance:
     @property
     def u(self) -> str:
         """The SQL expression for a row's reproducible random number, uniform in [0, 1)."""
-        return uniform_sql("sample_id", self.seed)
+        return uniform_sql(Purpose.RESAMPLING, "sample_id", self.seed)
 
 
 class Quota(NamedTuple):

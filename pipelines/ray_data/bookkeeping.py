@@ -5,8 +5,9 @@ from typing import ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import doc_id, uniform
+from nextscale.infra.schema import doc_id
 from nextscale.operators.columns import append_results, append_rows, compute_rows
 
 
@@ -30,7 +31,8 @@ class DocumentIds:
     def _identify(self, id_: str | None) -> dict[str, str]:
         if id_ is None:
             raise DecodeError("no_id", "`sample_id` is null")
-        task = "i2t" if uniform(id_, self.inversion_seed) < self.inversion else self.task
+        is_inverted = uniform(Purpose.INVERSION, id_, self.inversion_seed) < self.inversion
+        task = "i2t" if is_inverted else self.task
         return {"doc_id": doc_id(self.dataset, task, [id_]), "task": task}
 
 

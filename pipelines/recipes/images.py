@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
+from nextscale.infra.draws import Purpose
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
@@ -104,12 +105,14 @@ class ImageDocuments(LevelDocuments):
         """Whether the text can come from another column than the caption."""
         return set(self.operator.text_columns) != {"text"}
 
-    @property
-    def tasks(self) -> str:
-        """A description of the task settings. Document ids contain the task, and change with it."""
+    def describe_tasks(self, draw: Purpose) -> str:
+        """Describe the task settings. Document ids contain the task, and change with it."""
         if not self.inversion:
             return self.task
-        return f"{self.task}, inverted with rate {self.inversion} and seed {self.inversion_seed}"
+        settings = (
+            f"{self.task}, inverted with rate {self.inversion} and seed {self.inversion_seed}"
+        )
+        return f"{settings}, independently" if draw is Purpose.INVERSION else settings
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -160,6 +163,13 @@ class ImageRecipe(Recipe):
             [rule] = with_threshold((rule,), self.model_of("caption_similarity"))
             captions = replace(captions, keep_given_if=rule.keep)
         object.__setattr__(self, "captions", captions)
+
+    @property
+    def shared_draw_skews_tasks(self) -> bool:
+        """Whether inversion would prefer the resampled images if it used their random numbers."""
+        balance = self.decide.balance
+        has_same_seed = balance is not None and balance.seed == self.documents.inversion_seed
+        return has_same_seed and 0 < self.documents.inversion < 1
 
     @property
     def level(self) -> int:

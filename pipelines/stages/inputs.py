@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.schema import (
     CAPTIONS,
     CONTENT_HASHES,
@@ -26,7 +27,6 @@ from nextscale.infra.schema import (
     SAMPLES,
     TOKENS,
     doc_id,
-    uniform,
 )
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
@@ -363,6 +363,7 @@ class KeptInput:
     # includes its task, so changing the fraction only affects the documents that switch.
     inversion: float = 0.0
     inversion_seed: int = 0
+    inversion_draw: Purpose = Purpose.INVERSION
     overrides: TableRecord | None = None  # If given, its corrected captions apply.
     scores: ScoreColumns = field(default_factory=ScoreColumns)  # They are read as texts or lists.
     # Whether documents have text besides the caption, so that a missing caption is not an error.
@@ -458,7 +459,7 @@ class KeptInput:
         samples = rows["sample_id"].to_pylist()
         tasks = [task] * len(samples)
         if task == "t2i":
-            draws = (uniform(sample, self.inversion_seed) for sample in samples)
+            draws = (uniform(self.inversion_draw, id_, self.inversion_seed) for id_ in samples)
             tasks = ["i2t" if draw < self.inversion else task for draw in draws]
             if "text" in rows.column_names and not self.has_other_text:
                 # An image that is kept without a caption has nothing to predict as i2t.

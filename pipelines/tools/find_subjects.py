@@ -18,9 +18,10 @@ import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode, to_struct
-from nextscale.infra.schema import ERROR_TYPE, make_schema, uniform_sql
+from nextscale.infra.schema import ERROR_TYPE, make_schema
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
@@ -240,7 +241,7 @@ def _find_candidates(
     """)
 
     # The number of inputs is random, so that a model learns to use any number.
-    count = f"1 + floor({uniform_sql('o.sample_id', 1)} * {num_inputs})::INT"
+    count = f"1 + floor({uniform_sql(Purpose.SUBJECT_INPUTS, 'o.sample_id')} * {num_inputs})::INT"
     con.execute(
         f"""
         CREATE TEMP TABLE candidates AS

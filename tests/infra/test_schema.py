@@ -1,11 +1,10 @@
-"""Ids and sampling are the same in Python and in SQL."""
+"""Ids, hashes and the identities of vocabularies."""
 
 from pathlib import Path
 
-import duckdb
 import pyarrow as pa
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from nextscale.infra import schema
@@ -15,8 +14,6 @@ from nextscale.infra.schema import (
     digest,
     doc_id,
     sample_id,
-    uniform,
-    uniform_sql,
     vocabulary_id,
 )
 from nextscale.tokenize_offline import text
@@ -25,36 +22,10 @@ from nextscale.tokenize_offline import text
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=40)
 
 
-@pytest.mark.integration
-@given(st.lists(TEXT, min_size=1, max_size=20), st.integers(-(2**63), 2**63))
-@settings(max_examples=50, deadline=None)
-def test_uniform_gives_the_same_values_in_python_and_in_sql(ids: list[str], seed: int) -> None:
-    table = pa.table({"i": list(range(len(ids))), "id": pa.array(ids, pa.string())})
-    with duckdb.connect() as con:
-        con.register("t", table)
-        sql_rows = con.execute(f"SELECT {uniform_sql('id', seed)} FROM t ORDER BY i").fetchall()
-    assert [value for (value,) in sql_rows] == [uniform(id_, seed) for id_ in ids]
-
-
-def test_uniform_values_are_evenly_spread_and_depend_on_the_seed() -> None:
-    ids = [sample_id("s", str(i)) for i in range(4000)]
-    values = [uniform(id_, 1) for id_ in ids]
-    assert all(0 <= value < 1 for value in values)
-    # Each tenth of the range should have about 400 of the 4,000 values.
-    tenths = [sum(int(value * 10) == i for value in values) for i in range(10)]
-    assert max(tenths) < 500 > 300 < min(tenths)
-
-    # With independent seeds, both values are below 0.5 for about a quarter of the ids.
-    other_values = [uniform(id_, 2) for id_ in ids]
-    num_both_low = sum(a < 0.5 and b < 0.5 for a, b in zip(values, other_values, strict=True))
-    assert 900 < num_both_low < 1100
-
-
 def test_ids_never_change() -> None:
     """Stored tables contain these values."""
     assert sample_id("web", "a/b.jpg") == "c5c7df91f009664c6fa936d942e7fb85"
     assert doc_id("d", "t2i", ["00", "01"]) == "c73f3ea1bfb2f8bfee87422bb558c15c"
-    assert uniform("00", 0) == 0.7771048379122639
 
 
 @given(st.lists(TEXT, max_size=4), st.lists(TEXT, max_size=4))

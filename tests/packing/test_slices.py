@@ -13,7 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.schema import TOKENS, uniform
+from nextscale.infra.draws import Purpose, uniform
+from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.layout import NO_TARGET, Image, Segment, Text, count, layout
 from nextscale.infra.sequence.segments import Counts
 from nextscale.packing.cost import Coefficients, cost
@@ -305,7 +306,9 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
             whole = Slice(0, len(document), count(document))
             id_ = f"{i:032x}" + (f"/{repeat}" if repeat else "")
             # First decide whether this repeat loses its caption or instruction.
-            loses_caption = task != "interleaved" and uniform(id_, 3) < share
+            loses_caption = (
+                task != "interleaved" and uniform(Purpose.DROPPED_PROMPT, id_, 3) < share
+            )
             loses_caption &= fits(document, cap, costs.highest)
             loses_text = task == "edit" and loses_caption
             if task == "t2i" and loses_caption:

@@ -2,9 +2,10 @@
 
 from dataclasses import replace
 
+from nextscale.infra.draws import Purpose
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.images import ImageRecipe
@@ -51,6 +52,7 @@ def document_phase(
         section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
     )
 
+    inversion_draw = _choose_inversion_draw(recipe)
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
@@ -62,6 +64,7 @@ def document_phase(
             document=(recipe.dataset, section.task),
             inversion=section.inversion,
             inversion_seed=section.inversion_seed,
+            inversion_draw=inversion_draw,
             conditions=variant_conditions(recipe.captions.rules),
             scores=scores,
             has_other_text=section.has_other_text,
@@ -73,6 +76,23 @@ def document_phase(
         pool=section.pool,
         inputs=(*curated.samples, captions, *scores.groups, decisions),
         spec={"dataset": recipe.dataset},
-        row_filter=section.tasks,
-        metadata={"level": section.level, "dataset": recipe.dataset},
+        row_filter=section.describe_tasks(inversion_draw),
+        metadata={
+            "level": section.level,
+            "dataset": recipe.dataset,
+            "inversion": section.inversion,
+        },
     )
+
+
+def _choose_inversion_draw(recipe: ImageRecipe) -> Purpose:
+    """Return the draw that inverts images.
+
+    Version 0.1 used the draw of resampling. Its documents keep their tasks unless this skews them,
+    so that an upgrade neither tokenizes images again nor outdates packs that have the right mix.
+    """
+    stored = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
+    former_tasks = recipe.documents.describe_tasks(Purpose.RESAMPLING)
+    if stored and stored.row_filter == former_tasks and not recipe.shared_draw_skews_tasks:
+        return Purpose.RESAMPLING
+    return Purpose.INVERSION

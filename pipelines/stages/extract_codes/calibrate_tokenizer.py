@@ -4,11 +4,11 @@ import logging
 import os
 from itertools import chain, zip_longest
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.networks.calibration import read_calibration
 from nextscale.infra.networks.devices import choose_device
-from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
@@ -115,7 +115,7 @@ def _sample_images(storage: Storage, documents: TableRecord) -> list[bytes]:
     For variety, the first image of every document is taken before any second image.
     """
     table = scan(storage, documents)
-    order = f"{uniform_sql('doc_id', 0)}, doc_id"
+    order = f"{uniform_sql(Purpose.CALIBRATION, 'doc_id')}, doc_id"
     with databases.borrow(storage) as con:
         ids = con.sql(
             f"SELECT doc_id FROM {table} WHERE error IS NULL AND task <> 'text' "

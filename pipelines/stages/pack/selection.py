@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import uniform
 from nextscale.infra.sequence.segments import Counts, add_counts
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
@@ -135,7 +135,8 @@ def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table
     subset = component.subset
     if subset:
         is_in_subset = [
-            not ids or uniform(ids[0], subset.seed) < subset.limit for ids in sample_ids.to_pylist()
+            not ids or uniform(Purpose.RANDOM_ARM, ids[0], subset.seed) < subset.limit
+            for ids in sample_ids.to_pylist()
         ]
         repeats *= np.array(is_in_subset, bool)
 

@@ -22,7 +22,7 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 class Subset(NamedTuple):
-    """A random subset: the documents whose first sample has ``uniform(id, seed) < limit``."""
+    """A random subset: the documents whose first sample has a draw below ``limit``."""
 
     seed: int
     limit: float

@@ -19,7 +19,8 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.schema import digest, uniform_sql
+from nextscale.infra.draws import Purpose, uniform_sql
+from nextscale.infra.schema import digest
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import SUFFIX, encode
@@ -33,8 +34,6 @@ GROUP_BYTES = 64 << 20
 MAX_LOOP_BYTES = 128 << 20
 _SAMPLE_BYTES = 300  # The size of a sample with its keys and links.
 _DRAW_EXPANSION = 8  # A row of a shuffle is this much larger than a stored draw.
-# This differs from the seeds of balancing and inversion, so that their choices are independent.
-_SEED = 6_271
 # The draws of an update only count once its folder has this file. Otherwise, an interrupted update
 # would let new keys inherit from each other.
 _COMPLETE = "complete"
@@ -62,7 +61,8 @@ _LIST_LINKS = f"""
         FROM rows WHERE has_key
         WINDOW session_turns AS (PARTITION BY dataset, session ORDER BY turn)
     ), drawn AS (
-        SELECT *, hash(key) AS split_key, {uniform_sql("key", _SEED)} AS own_draw FROM keys
+        SELECT *, hash(key) AS split_key, {uniform_sql(Purpose.VALIDATION_SPLIT, "key")} AS own_draw
+        FROM keys
     )
     SELECT part, sample_id, split_key, own_draw, share, is_kept,
         unnest(list_distinct(list_append(files, split_key))) AS link

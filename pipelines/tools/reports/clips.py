@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.schema import uniform
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.summary.motion_classes import CLASS
@@ -81,5 +81,5 @@ def _group_by_mix(table: pa.Table, part: int) -> dict[str, list[Clip]]:
         mix = " ".join(sorted({candidate["class"] or "" for candidate in candidates or ()}))
         if error is not None:
             mix = f"{error['stage']}:{error['type']}"
-        clips[mix].append(Clip(uniform(sample_id, 0), sample_id, part, row))
+        clips[mix].append(Clip(uniform(Purpose.EXAMPLES, sample_id), sample_id, part, row))
     return clips

@@ -13,8 +13,8 @@ import duckdb
 import numpy as np
 import pyarrow.compute as pc
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
-from nextscale.infra.schema import uniform_sql
 from nextscale.infra.video.previews import small_video
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.image.blocklist import Blocklist
@@ -33,7 +33,7 @@ GAP = 6  # Pixels between the images of a pair.
 EXCERPT = 300  # Length of a text preview, in characters.
 LOAD_ROWS = 8  # Number of original files in memory at a time.
 
-PICK_ORDER = f"{uniform_sql('sample_id', 0)}, sample_id"
+PICK_ORDER = f"{uniform_sql(Purpose.EXAMPLES, 'sample_id')}, sample_id"
 """ORDER BY for a random choice that depends only on the ids."""
 
 

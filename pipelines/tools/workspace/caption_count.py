@@ -5,6 +5,7 @@ import random
 from itertools import islice
 from typing import Any, NamedTuple
 
+from nextscale.infra.draws import Purpose, derive_seed
 from nextscale.operators.vlm.caption_checks import failed_checks
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import has_faces
@@ -84,7 +85,8 @@ def _draw_samples(source: Source, entries: list[SourceEntry]) -> tuple[list[dict
     # A later piece of a JSON array or CSV file can only be reached by scanning all earlier ones.
     first_pieces = [entry for entry in entries if entry.start == 0]
     num_files = min(len(first_pieces), MAX_SAMPLES if is_folder else MAX_TABLES)
-    files = sorted(random.Random(0).sample(first_pieces, num_files))
+    rng = random.Random(derive_seed(Purpose.CAPTION_COUNT))
+    files = sorted(rng.sample(first_pieces, num_files))
 
     # Each table or tar gets an equal quota of samples. A folder's files are indexed together.
     groups = [files] if is_folder else [[file] for file in files]

@@ -11,8 +11,8 @@ from typing import Any
 
 import duckdb
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError, PackError
-from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
@@ -403,7 +403,7 @@ def sample_plan(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> list[di
         SELECT plan.*, packs.shard, packs."offset", packs.length
         FROM plan
         JOIN packs ON packs.pack = plan.pack
-        ORDER BY {uniform_sql("doc_id", seed)}, repeat, piece
+        ORDER BY {uniform_sql(Purpose.VERIFICATION, "doc_id", seed)}, repeat, piece
         LIMIT {size}
     """)
     return rows.to_arrow_table().to_pylist()

@@ -9,7 +9,8 @@ import pytest
 from PIL import Image
 from skimage import data
 
-from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, uniform
+from nextscale.infra.draws import Purpose, uniform
+from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS, ROWS, nearest_row
 from nextscale.operators.image.image_document import ImageText
 
@@ -93,7 +94,7 @@ def test_the_prompt_of_a_sample_is_random_and_does_not_depend_on_its_batch():
         _, prompt, text = row["segments"]
         assert (prompt["kind"], prompt["loss"], text["loss"]) == ("text", False, True)
         # The choice depends only on the sample's id and the seed 5.
-        random_number = uniform(f"{row['sample_ids'][0]}:prompt", 5)
+        random_number = uniform(Purpose.QUESTION, row["sample_ids"][0], 5)
         assert prompt["text"] == prompts[int(3 * random_number)]
         drawn_prompts.append(prompt["text"])
     # Each of the three prompts is expected about 20 times.

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import uniform
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.balance import (
     Balance,
@@ -164,9 +164,9 @@ def test_keep_rates_and_the_cap_keep_the_rows_with_the_lowest_random_numbers() -
     balance = Balance(keep_rates={"food": 0.25}, cap=15, seed=3)
     food_ids = [f"food {number}" for number in range(40)]
     human_ids = [f"human {number}" for number in range(40)]
-    kept_ids = [id_ for id_ in food_ids if uniform(id_, 3) < 0.25]
+    kept_ids = [id_ for id_ in food_ids if uniform(Purpose.RESAMPLING, id_, 3) < 0.25]
     assert 0 < len(kept_ids) < 15
-    kept_ids += sorted(human_ids, key=lambda id_: uniform(id_, 3))[:15]
+    kept_ids += sorted(human_ids, key=lambda id_: uniform(Purpose.RESAMPLING, id_, 3))[:15]
 
     repeats = select_repeats(balance, {"food": food_ids, "human": human_ids})
     assert repeats == {id_: int(id_ in kept_ids) for id_ in food_ids + human_ids}
@@ -176,7 +176,7 @@ def test_a_share_is_rounded_up_and_removes_rows_from_the_largest_topic() -> None
     food_ids = [f"food {number}" for number in range(3)]
     human_ids = [f"human {number}" for number in range(18)]
     # Half of the 21 rows is rounded up to 11 rows.
-    kept_ids = food_ids + sorted(human_ids, key=lambda id_: uniform(id_, 0))[:8]
+    kept_ids = food_ids + sorted(human_ids, key=lambda id_: uniform(Purpose.RESAMPLING, id_, 0))[:8]
 
     repeats = select_repeats(Balance(share=0.5), {"food": food_ids, "human": human_ids})
     assert repeats == {id_: int(id_ in kept_ids) for id_ in food_ids + human_ids}

@@ -16,7 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample_id, uniform
+from nextscale.infra.draws import Purpose, uniform
+from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample_id
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
@@ -185,7 +186,11 @@ def balanced(kept: list[Row], balance: Balance) -> dict[str, int]:
     for row in kept:
         if row["topic"] is not None:
             by_topic.setdefault(row["topic"], []).append(row["sample_id"])
-    drawn = {id_: uniform(id_, balance.seed) for ids in by_topic.values() for id_ in ids}
+    drawn = {
+        id_: uniform(Purpose.RESAMPLING, id_, balance.seed)
+        for ids in by_topic.values()
+        for id_ in ids
+    }
     by_topic = {t: sorted(ids, key=lambda id_: (drawn[id_], id_)) for t, ids in by_topic.items()}
     if balance.target:
         return targeted(by_topic, balance)

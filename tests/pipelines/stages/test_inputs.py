@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.schema import (
     CAPTIONS,
     DECISIONS,
@@ -18,7 +19,6 @@ from nextscale.infra.schema import (
     SAMPLES,
     doc_id,
     sample_id,
-    uniform,
 )
 from nextscale.infra.store.part_files import ROW_GROUP_ROWS_WITH_MEDIA
 from nextscale.infra.store.storage import Storage
@@ -254,7 +254,7 @@ def test_inversion_turns_a_stable_share_of_samples_into_captioning_tasks(
     # A sample becomes a captioning task ("i2t") if its random number is below the share 0.1.
     inverted = tasks("t2i", 0.1, 3)
     assert {id_ for id_, task in inverted.items() if task == "i2t"} == {
-        row["sample_id"] for row in rows if uniform(row["sample_id"], 3) < 0.1
+        row["sample_id"] for row in rows if uniform(Purpose.INVERSION, row["sample_id"], 3) < 0.1
     }
     # About 40 of the 400 samples are expected.
     assert 20 <= list(inverted.values()).count("i2t") <= 60

@@ -15,7 +15,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import FILTERS, digest, uniform_sql
+from nextscale.infra.draws import Purpose, uniform_sql
+from nextscale.infra.schema import FILTERS, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -132,7 +133,8 @@ def _read_sql_labels(
             rows = con.execute(
                 f"SELECT sample_id FROM ({scores_sql(storage, parts)}) "
                 f"WHERE error IS NULL AND {value_sql(operator.labels)} = {value} "
-                f"ORDER BY {uniform_sql('sample_id', 0)}, sample_id LIMIT {MAX_LABELS}"
+                f"ORDER BY {uniform_sql(Purpose.FILTER_LABELS, 'sample_id')}, sample_id "
+                f"LIMIT {MAX_LABELS}"
             )
             labels |= {id_: value for (id_,) in rows.fetchall()}
     return labels

@@ -9,7 +9,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import uniform_sql
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
@@ -75,7 +75,8 @@ def choose_ids(storage: Storage, tables: Sequence[TableRecord], limit: int, seed
     with databases.borrow(storage) as con:
         chosen = con.execute(
             f"SELECT sample_id FROM ({' UNION ALL '.join(rows)}) WHERE error IS NULL "
-            f"ORDER BY {uniform_sql('sample_id', seed)}, sample_id LIMIT {limit}"
+            f"ORDER BY {uniform_sql(Purpose.SEARCH_INDEX, 'sample_id', seed)}, sample_id "
+            f"LIMIT {limit}"
         )
         return [id_ for (id_,) in chosen.fetchall()]
 

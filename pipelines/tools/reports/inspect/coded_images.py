@@ -8,9 +8,9 @@ import duckdb
 import numpy as np
 from numpy.typing import NDArray
 
+from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
-from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sequence.schedules import Schedule, Schedules, parse_schedule
 from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.sql import databases
@@ -164,7 +164,7 @@ def _choose_documents(
     else:
         rows = con.execute(
             f"SELECT doc_id FROM {table_scan} WHERE error IS NULL AND task <> 'text' "
-            f"ORDER BY {uniform_sql('doc_id', seed)}, doc_id LIMIT {limit}"
+            f"ORDER BY {uniform_sql(Purpose.INSPECTION, 'doc_id', seed)}, doc_id LIMIT {limit}"
         ).fetchall()
         doc_ids = {doc_id for (doc_id,) in rows}
 

@@ -13,8 +13,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from nextscale.infra.draws import Purpose, derive_seed, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import SAMPLES, uniform
+from nextscale.infra.schema import SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.sources.archives import split_archives
@@ -109,7 +110,8 @@ def bootstrap_counts(num_groups: int, sampled_fraction: float = 0.0) -> Floats:
     counts = np.ones((1 + REPLICATES, num_groups))
     if num_groups > 1:
         probabilities = np.full(num_groups, 1 / num_groups)
-        drawn = np.random.default_rng(0).multinomial(num_groups - 1, probabilities, REPLICATES)
+        rng = np.random.default_rng(derive_seed(Purpose.BOOTSTRAP))
+        drawn = rng.multinomial(num_groups - 1, probabilities, REPLICATES)
         scale = np.sqrt(max(0.0, 1 - sampled_fraction))
         counts[1:] += scale * (drawn * num_groups / (num_groups - 1) - 1)
     return counts
@@ -125,7 +127,7 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
             "the tables"
         )
 
-    entries.sort(key=lambda entry: uniform(f"estimate {entry.uri} {entry.start}", seed))
+    entries.sort(key=lambda entry: uniform(Purpose.ESTIMATE, f"{entry.uri} {entry.start}", seed))
     # A large file has several entries, one per range. Each gets an equal share of the file's size.
     entries_per_file = Counter(entry.uri for entry in entries)
     sizes = np.array([max(entry.size_bytes, 1) / entries_per_file[entry.uri] for entry in entries])
@@ -179,7 +181,7 @@ def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, F
     # they get independent random numbers.
     table_rows = rows["table_row"].fill_null("")
     ids = pc.binary_join_element_wise(rows["sample_id"], table_rows, "").to_pylist()
-    order = sorted(range(len(ids)), key=lambda row: uniform(f"estimate {ids[row]}", seed))
+    order = sorted(range(len(ids)), key=lambda row: uniform(Purpose.ESTIMATE, ids[row], seed))
     order = order[:num_rows]
 
     fraction = len(order) / max(files.num_rows, 1.0)

@@ -8,8 +8,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DOCUMENTS, ERROR, TOKENS, doc_id, uniform
+from nextscale.infra.schema import DOCUMENTS, ERROR, TOKENS, doc_id
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.store.storage import Storage
@@ -127,7 +128,9 @@ def test_captioning_documents_have_loss_on_their_text_alone(
     # A sample's id determines its task. The text with loss is the caption and any OCR text.
     for id_, row in documents_by_id.items():
         [sample_id] = row["sample_ids"]
-        assert row["task"] == ("i2t" if uniform(sample_id, SEED) < 0.5 else "t2i")
+        assert row["task"] == (
+            "i2t" if uniform(Purpose.INVERSION, sample_id, SEED) < 0.5 else "t2i"
+        )
         assert id_ == doc_id("mixed", row["task"], [sample_id])
         if row["error"] is None:
             suffix = f" It reads: {ocr_texts[sample_id]}" if ocr_texts.get(sample_id) else ""
@@ -204,7 +207,7 @@ def test_changing_inversion_or_repeats_computes_only_new_documents(
     # A larger share of inverted tasks only computes the documents whose task changes.
     inverted_phase = document_phase(curated, without_repeats, ocr, 0.6)
     # A sample is inverted if its random number from `uniform` is below the share.
-    changed_ids = [id_ for id_ in kept_ids if 0.1 <= uniform(id_, SEED) < 0.6]
+    changed_ids = [id_ for id_ in kept_ids if 0.1 <= uniform(Purpose.INVERSION, id_, SEED) < 0.6]
     assert changed_ids
     assert to_compute(inverted_phase, documents) == {
         doc_id("mixed", "i2t", [i]) for i in changed_ids
@@ -216,7 +219,9 @@ def test_changing_inversion_or_repeats_computes_only_new_documents(
     assert max(row["repeats"] for row in rows.values()) == 3
     added_ids = {id_ for id_, row in rows.items() if row["status"] == "kept"} - kept_ids
     phase = document_phase(curated, with_repeats, ocr, 0.1)
-    task = {id_: "i2t" if uniform(id_, SEED) < 0.1 else "t2i" for id_ in added_ids}
+    task = {
+        id_: "i2t" if uniform(Purpose.INVERSION, id_, SEED) < 0.1 else "t2i" for id_ in added_ids
+    }
     new_doc_ids = {doc_id("mixed", task[i], [i]) for i in added_ids}
     assert to_compute(phase, documents) == new_doc_ids
     # Tokens of reused documents are reused as well.

@@ -6,7 +6,7 @@ from collections import defaultdict
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.schema import uniform
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, save_record
@@ -56,7 +56,7 @@ def plain_roles(samples, draws):
         copy_keys = (keys[copy["sample_id"]] for copy in copies)
         inherited[keys[sample["sample_id"]]] += [draws[key] for key in copy_keys if key in draws]
     for key, candidates in inherited.items():
-        draws.setdefault(key, max(candidates, default=uniform(key, split_roles._SEED)))
+        draws.setdefault(key, max(candidates, default=uniform(Purpose.VALIDATION_SPLIT, key)))
     chosen = {sample["sample_id"] for sample in kept if draws[keys[sample["sample_id"]]] < SHARE}
 
     users = defaultdict(set)
@@ -94,7 +94,7 @@ def check_growth(storage, seed):
         expected = plain_roles(samples, draws)
         assert set(expected.values()) == {"validation", "related"}
         assert roles_of(storage, samples) == expected
-    assert any(draw != uniform(key, split_roles._SEED) for key, draw in draws.items())
+    assert any(draw != uniform(Purpose.VALIDATION_SPLIT, key) for key, draw in draws.items())
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -10,8 +10,9 @@ import pytest
 from PIL import Image
 
 from nextscale.examples.demo.clips import encode_clip
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.image.pixels import DecodeError, Pixels
-from nextscale.infra.schema import FRAMES, digest, uniform
+from nextscale.infra.schema import FRAMES, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.video.previews import SHORT_SIDE, frames_at, middle_frame
@@ -82,7 +83,7 @@ def test_clips_of_one_mix_are_chosen_by_the_hash_of_their_ids(tmp_path: Path) ->
     # Part 0 has 30 clips of the class camera, and part 1 has 5 of the class object.
     clips = choose_clips(storage, write_frames(storage, [[["camera"]] * 30, [["object"]] * 5]), 12)
     # `write_frames` computes each id from its part and row, and the seed of the choice is 0.
-    sorted_keys = sorted(uniform(digest("0", str(row)), 0) for row in range(30))
+    sorted_keys = sorted(uniform(Purpose.EXAMPLES, digest("0", str(row)), 0) for row in range(30))
     # The second mix has only 5 clips, so the first gets 7 of the 12.
     assert [clip.random_key for clip in clips if clip.part == 0] == sorted_keys[:7]
 

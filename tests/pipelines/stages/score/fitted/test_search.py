@@ -11,8 +11,8 @@ import pytest
 from PIL import Image
 
 import nextscale
+from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.commands.cli import main
@@ -98,7 +98,9 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     storage = recipe.storage
     rows = query(recipe, "SELECT sample_id FROM samples")
     # The centres are fitted on the samples with the lowest random numbers.
-    fitted_id, *_, unfitted_id = sorted((id_ for (id_,) in rows), key=lambda id_: uniform(id_, 0))
+    fitted_id, *_, unfitted_id = sorted(
+        (id_ for (id_,) in rows), key=lambda id_: uniform(Purpose.SEARCH_INDEX, id_, 0)
+    )
     # The first search builds the index.
     keys(recipe, image)
 
