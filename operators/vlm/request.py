@@ -332,6 +332,8 @@ class Question:
     @property
     def sent_parameters(self) -> dict[str, Any]:
         """The ``parameters`` with its own seed, so that similar questions sample differently."""
+        if "seed" not in self.parameters:
+            return dict(self.parameters)
         return with_own_seed(self.parameters, self.key)
 
     @cached_property

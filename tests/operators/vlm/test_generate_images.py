@@ -55,7 +55,8 @@ def test_each_caption_becomes_an_image_in_the_workspace(chat_server: Any, tmp_pa
     # The row without a caption and the row that failed before are not requested.
     assert len(chat_server.requests) == 4
     assert {*chat_server.paths} == {"/v1/images/generations"}
-    request = {"model": "painter", "size": "1024x1024", "seed": 3}
+    request = {"model": "painter", "size": "1024x1024"}
+    assert len({sent["seed"] for sent in chat_server.requests}) == 4
     assert all(sent.items() >= request.items() for sent in chat_server.requests)
 
     # A successful row points to its image in the workspace, and a failed row keeps its URI.

@@ -48,7 +48,7 @@ def test_labels_and_images_alternate_before_the_text() -> None:
     images = (noise(0, 600, 1200), noise(1, 40, 20))
     body = Question("What happens?", images, ASKED, labels=("First:", "Second:")).body()
     [message] = body.pop("messages")
-    assert body == ASKED
+    assert body == ASKED | {"seed": body["seed"]}
     assert message["role"] == "user"
     first_label, first_image, second_label, second_image, text = message["content"]
     assert first_label == {"type": "text", "text": "First:"}
@@ -103,3 +103,15 @@ def test_the_key_depends_on_the_shape_of_an_image_but_not_on_its_memory_layout()
     flat = noise(0, 4, 6)
     assert key(flat) != key(flat.reshape(6, 4, 3))
     assert key(flat) == key(np.asfortranarray(flat))
+
+
+def test_each_question_is_sent_with_its_own_reproducible_seed() -> None:
+    def seeds(**parameters: Any) -> list[int]:
+        questions = [
+            Question(text, (noise(n),), ASKED | parameters) for n in range(5) for text in "ab"
+        ]
+        return [question.body()["seed"] for question in questions]
+
+    assert seeds() == seeds(max_tokens=300)
+    assert len({*seeds(), *seeds(seed=1)}) == 20
+    assert set(seeds(seed=-1)) == {-1}
