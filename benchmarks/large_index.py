@@ -29,7 +29,7 @@ import json, re, sys, time
 import torch
 from nextscale.packing.packs import open_packs
 from nextscale.packing.reader import PackStream
-from nextscale.trainer.intact import identify_shards
+from nextscale.packing.packs import identify_shards
 
 def memory(name):
     return 1024 * int(re.findall(name + r":\\s*(\\d+)", open("/proc/self/status").read())[0])

@@ -24,6 +24,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.config import as_dict, build
 from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.schema import digest
 from nextscale.infra.sequence.segments import PackSegments, Vocabulary, join_segments
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.names import PINS, SHARD_LIST_FILE
@@ -44,6 +45,7 @@ from nextscale.packing.shards import (
     SHARD_NAME,
     create_checksum,
     split_members,
+    split_shard_name,
 )
 from nextscale.packing.strategies import Strategy
 
@@ -242,6 +244,30 @@ class Packs:
         """Read pack ``i``. Raises the errors of `read_pack`."""
         protect_loader_worker()
         return read_pack(self, i)
+
+
+def identify_shards(packs: Packs) -> dict[str, str]:
+    """Return hashes by shard number, with which a checkpoint recognises its training packs.
+
+    Normally, this is the shard's ``identity``, a hash of its packs' checksums. Removing documents
+    rewrites a shard, and raises its version above 0. Training must still be able to resume, so such
+    a shard gets the wildcard "".
+
+    A very large folder has a `ShardList`, which keeps the hashes from before any removal. They are
+    combined into a single hash, under the number of the folder's first shard.
+    """
+    hashes = {}
+    for index in packs.folders.values():
+        if isinstance(index, ShardList):
+            batches = index.rows.select(["identity"]).to_batches(10_000)
+            batch_hashes = (digest(*batch["identity"].to_pylist()) for batch in batches)
+            number, _ = split_shard_name(index.rows["shard"][0].as_py())
+            hashes[f"{number:06d}"] = digest(*batch_hashes)
+            continue
+        for shard in list_shards(index.rows).to_pylist():
+            number, version = split_shard_name(shard["shard"])
+            hashes[f"{number:06d}"] = "" if version else shard["identity"]
+    return hashes
 
 
 def protect_loader_worker() -> None:

@@ -14,12 +14,14 @@ at the same time.
 import logging
 import os
 import sys
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from functools import partial
+from functools import cache, cached_property, partial
 from importlib.util import find_spec
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
@@ -29,7 +31,14 @@ from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.dropped_prompts import exchange_prompts
 from nextscale.packing.epochs import packs_at
-from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack, protect_loader_worker
+from nextscale.packing.packs import (
+    Pack,
+    Packs,
+    decode_pack,
+    fetch_pack,
+    identify_shards,
+    protect_loader_worker,
+)
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch
@@ -49,15 +58,19 @@ logger = logging.getLogger(__name__)
 _MAX_EPOCHS = 1 << 31
 _NUMBERS_AT_ONCE = 1 << 16  # Pack numbers are computed in chunks of this size, to bound memory.
 
-# The slots of `PackStream._progress`. The first holds the key of the last finished pass and the
-# next epoch, as `pass_key * _MAX_EPOCHS + epoch`. The second is 1 if loader workers read the packs.
-# The third has the epoch of the last pass that has begun, and the fourth that of a `set_epoch`
-# which no pass has followed yet. Both may be `_NONE`.
-_PASS_AND_EPOCH = 0
-_HAS_WORKERS = 1
-_BEGUN_EPOCH = 2
-_CHOSEN_EPOCH = 3
+_SHARDS_IN_STATE = 8  # A state recognises its packs by this many shards.
+
+# These are the slots of `PackStream._progress`, which a process shares with its loader workers.
+_BASE_EPOCH = 0  # The epoch from the constructor, from `set_epoch` or from a state.
+_GENERATION = 1  # The number of calls of `set_epoch`.
+_FINISHED = 2  # The last finished pass, as `pass_key * _MAX_EPOCHS + next epoch`.
+_FINISHED_GENERATION = 3  # That pass only counts if `set_epoch` has not been called since it began.
+_HAS_WORKERS = 4  # This is 1 if loader workers read the packs.
+_BEGUN_EPOCH = 5  # The epoch of the last pass that has begun.
+_CHOSEN_EPOCH = 6  # The epoch of a `set_epoch` that no pass has followed yet.
 _NONE = -1
+
+_streams: "weakref.WeakSet[PackStream]" = weakref.WeakSet()
 
 
 class _Position(NamedTuple):
@@ -76,6 +89,8 @@ class PackStream(IterableDataset[Pack]):
     the whole next epoch. A pass that stops early does not count, unless loader workers have already
     read its last pack. The next pass then repeats its packs, with a warning, unless you call
     `set_epoch`.
+
+    A copy of the stream, also in another process, has an epoch of its own.
 
     Only complete steps are read; `num_dropped` packs at the end are not, but the next epoch reads
     them. The ``collate_fn`` of the DataLoader runs on each pack in the loader's workers.
@@ -101,7 +116,8 @@ class PackStream(IterableDataset[Pack]):
             packs: The result of `open_packs`.
             rank: The data-parallel rank of this process, from 0.
             num_ranks: The number of data-parallel ranks. Set both or neither. By default, they are
-                those of ``torch.distributed``, whose ranks must then all be data-parallel.
+                those of ``torch.distributed`` when the stream is used, and its ranks must then all
+                be data-parallel.
             micro_steps: The number of packs that each rank reads per optimizer step.
             epoch: The epoch to start in, from 0.
             packs_consumed: The number of packs that all ranks together have read in this epoch.
@@ -117,17 +133,10 @@ class PackStream(IterableDataset[Pack]):
                 one step.
         """
         super().__init__()
-        rank, num_ranks = _find_rank(rank, num_ranks)
-        if num_ranks < 1 or micro_steps < 1 or not 0 <= rank < num_ranks:
-            raise ValueError(
-                f"rank is {rank}, num_ranks is {num_ranks} and micro_steps is {micro_steps}: use "
-                "1 or more ranks and micro-steps, and a rank from 0 to num_ranks - 1"
-            )
-        if packs.num_packs < num_ranks * micro_steps:  # Every epoch would be empty.
-            raise ValueError(
-                f"{packs.num_packs} packs do not fill a step of {num_ranks} ranks and "
-                f"{micro_steps} micro-steps: use fewer of them, or smaller packs"
-            )
+        self.packs = packs
+        self.micro_steps = micro_steps
+        self._is_rank_given = rank is not None
+        self._set_rank(*_find_rank(rank, num_ranks))
         if not 0 <= epoch < _MAX_EPOCHS:
             raise ValueError(f"epoch is {epoch}: use 0 or more")
         if not 0 <= packs_consumed <= packs.num_packs:
@@ -143,21 +152,85 @@ class PackStream(IterableDataset[Pack]):
         if prefetch < 0:
             raise ValueError(f"prefetch is {prefetch}: use 0 or more")
 
-        self.packs = packs
         self.seed = seed
-        self.rank = rank
-        self.num_ranks = num_ranks
-        self.micro_steps = micro_steps
         self.on_error = on_error
         self.prefetch = prefetch
         self._start = self._position = _Position(epoch, packs_consumed, epoch_size)
         self._num_passes = 0
+        self._slots: Any = np.array([epoch, 0, 0, _NONE, 0, _NONE, _NONE])
+        self._owner_pid: int | None = None
+        _register(self)
 
-        # Loader workers get copies of the stream, so they report their progress in shared memory.
-        self._progress: Any = np.array([epoch, 0, _NONE, _NONE])
-        if torch is not None:
-            self._progress = torch.from_numpy(self._progress)
-            self._progress.share_memory_()
+    def __getstate__(self) -> dict[str, Any]:
+        """Prepare a copy, which may be for a loader worker that does not know the process group."""
+        self._update_rank()
+        self._claim_slots()
+        return vars(self) | {"_owner_pid": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        _register(self)
+
+    @property
+    def rank(self) -> int:
+        """The data-parallel rank of this process."""
+        self._update_rank()
+        return self._rank
+
+    @property
+    def num_ranks(self) -> int:
+        """The number of data-parallel ranks."""
+        self._update_rank()
+        return self._num_ranks
+
+    def _set_rank(self, rank: int, num_ranks: int) -> None:
+        """Store the rank. Raises ValueError if it is out of range, or the packs fill no step."""
+        micro_steps = self.micro_steps
+        if num_ranks < 1 or micro_steps < 1 or not 0 <= rank < num_ranks:
+            raise ValueError(
+                f"rank is {rank}, num_ranks is {num_ranks} and micro_steps is {micro_steps}: use "
+                "1 or more ranks and micro-steps, and a rank from 0 to num_ranks - 1"
+            )
+        if self.packs.num_packs < num_ranks * micro_steps:  # Every epoch would be empty.
+            raise ValueError(
+                f"{self.packs.num_packs} packs do not fill a step of {num_ranks} ranks and "
+                f"{micro_steps} micro-steps: use fewer of them, or smaller packs"
+            )
+        self._rank = rank
+        self._num_ranks = num_ranks
+
+    def _update_rank(self) -> None:
+        """Follow a process group that has started after the stream was created or copied."""
+        if not self._is_rank_given and (_has_process_group() or self._num_ranks == 1):
+            self._set_rank(*_find_rank(None, None))
+
+    def _check_given_rank(self) -> None:
+        """Raise ValueError if all processes are data-parallel, but this one has another's rank."""
+        if self._is_rank_given and _has_process_group():
+            rank, num_ranks = _find_rank(None, None)
+            if num_ranks == self._num_ranks and rank != self._rank:
+                raise ValueError(
+                    f"rank is {self._rank}, but this process is rank {rank} of {num_ranks}: leave "
+                    "out `rank` and `num_ranks`"
+                )
+
+    @property
+    def _progress(self) -> Any:
+        """The slots through which this process and its loader workers agree on the epoch."""
+        self._claim_slots()
+        return self._slots
+
+    def _claim_slots(self) -> None:
+        """Move the slots to new shared memory if they still belong to another copy of the stream.
+
+        Otherwise, one rank would end the epoch for all, or loader workers could not end it at all.
+        """
+        if self._owner_pid != os.getpid() and get_worker_info() is None:
+            self._owner_pid = os.getpid()
+            self._slots = np.array(self._slots.tolist())
+            if torch is not None:
+                self._slots = torch.from_numpy(self._slots)
+                self._slots.share_memory_()
 
     @property
     def epoch(self) -> int:
@@ -208,12 +281,13 @@ class PackStream(IterableDataset[Pack]):
                 )
             if epoch <= self.epoch:  # Accelerate counts from 0, also if the stream has resumed.
                 return
-        self._progress[_PASS_AND_EPOCH] = epoch
+        self._progress[_BASE_EPOCH] = epoch
+        self._progress[_GENERATION] += 1
         self._progress[_CHOSEN_EPOCH] = epoch
         self._progress[_BEGUN_EPOCH] = _NONE
         self._position = self._find_start()
 
-    def state_dict(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the position after the last pack, for torchdata's StatefulDataLoader.
 
         It does not depend on the rank. Raises RuntimeError if the workers of another loader read
@@ -225,14 +299,14 @@ class PackStream(IterableDataset[Pack]):
                 "or count `packs_consumed`"
             )
         settings = {"num_ranks": self.num_ranks, "micro_steps": self.micro_steps, "seed": self.seed}
-        return self._position._asdict() | settings
+        return self._position._asdict() | settings | {"shards": " ".join(self._shard_hashes)}
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """Start the next pass at the position that `state_dict` returned.
 
         Raises:
-            ValueError: The state has a different seed, or number of ranks or micro-steps, or
-                `set_epoch` has just chosen another epoch.
+            ValueError: The state has other packs, another seed, or another number of ranks or
+                micro-steps, or `set_epoch` has just chosen another epoch.
         """
         position = dict(state)
         num_ranks = position.pop("num_ranks")
@@ -247,11 +321,29 @@ class PackStream(IterableDataset[Pack]):
         if seed != self.seed:
             raise ValueError(f"seed is {self.seed}, but the state was saved with {seed}: use that")
 
+        saved_hashes = position.pop("shards", "").split(" ")  # States of version 0.1 have none.
         start = _Position(**position)
+        self._check_same_packs(saved_hashes, start)
         self._check_chosen_epoch(start)
         self._start = self._position = start
-        self._progress[_PASS_AND_EPOCH] = self._start.epoch
+        self._progress[_BASE_EPOCH] = start.epoch
+        self._progress[_FINISHED_GENERATION] = _NONE
         self._progress[_BEGUN_EPOCH] = _NONE
+
+    @cached_property
+    def _shard_hashes(self) -> list[str]:
+        """The hashes of the first shards. A shard that has lost documents has "" instead."""
+        return list(islice(identify_shards(self.packs).values(), _SHARDS_IN_STATE))
+
+    def _check_same_packs(self, saved_hashes: list[str], start: _Position) -> None:
+        """Raise ValueError unless the packs only differ from a state's by appends and removals."""
+        pairs = zip(saved_hashes, self._shard_hashes, strict=False)
+        has_other_shard = any(saved and own and saved != own for saved, own in pairs)
+        if has_other_shard or start.epoch_size > self.packs.num_packs:
+            raise ValueError(
+                f"the state was saved with other packs than those in {self.packs.storage.root}: "
+                "open its packs, or load no state to start again"
+            )
 
     def _check_chosen_epoch(self, start: _Position) -> None:
         """Raise ValueError if a state would undo `set_epoch`.
@@ -314,35 +406,46 @@ class PackStream(IterableDataset[Pack]):
         their beginning. ``pass_key`` identifies a running pass in all loader workers. 0 stands for
         the next pass.
         """
-        # The workers share one integer: key of the last finished pass * _MAX_EPOCHS + next epoch.
-        finished_pass, epoch = divmod(int(self._progress[_PASS_AND_EPOCH]), _MAX_EPOCHS)
-        if pass_key != 0 and finished_pass == pass_key:
-            epoch -= 1  # A faster worker has finished this pass, and already advanced the epoch.
+        progress = self._progress
+        epoch = int(progress[_BASE_EPOCH])
+        if progress[_FINISHED_GENERATION] == progress[_GENERATION]:
+            finished_pass, epoch = divmod(int(progress[_FINISHED]), _MAX_EPOCHS)
+            if finished_pass == pass_key:
+                epoch -= 1  # A faster worker has finished this pass, and advanced the epoch.
         if epoch == self._start.epoch:
             return self._start
         return _Position(epoch, packs_consumed=0, epoch_size=self.packs.num_packs)
 
     def __iter__(self) -> Iterator[Pack]:
-        """Yield the packs of this rank, or of this loader worker, up to the end of the epoch."""
+        """Return the packs of this rank, or of this loader worker, up to the end of the epoch."""
         protect_loader_worker()
+        self._check_given_rank()
+        worker = get_worker_info()
+        loader_seed = 0 if worker is None else worker.seed - worker.id  # The loader draws this.
+        # `pass_key` identifies this iteration over the stream, and is equal in all workers. With
+        # it, a worker that starts late detects that another has already advanced the epoch.
+        self._num_passes += 1
+        pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
+        # A loader may save the state of a worker that has not yielded a pack of this pass yet.
+        self._position = self._find_start(pass_key)
+        return self._read_pass(pass_key)
+
+    def _read_pass(self, pass_key: int) -> Iterator[Pack]:
+        """Yield the packs of `__iter__`, and advance the epoch with the last one."""
         worker = get_worker_info()
         worker_id = 0
         num_workers = 1
         packs = self.packs
-        loader_seed = 0
         if worker is not None:
             # The loader takes packs from its W workers in turn, so each yields every W-th pack.
             worker_id = worker.id
             num_workers = worker.num_workers
             # A forked worker cannot share the storage client of its parent.
             packs = replace(packs, storage=Storage(packs.storage.root))
-            loader_seed = worker.seed - worker.id  # The loader draws this for each pass.
         self._progress[_HAS_WORKERS] = worker is not None
 
-        # `pass_key` identifies this iteration over the stream, and is equal in all workers. With
-        # it, a worker that starts late detects that another has already advanced the epoch.
-        self._num_passes += 1
-        pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
+        pass_number = self._num_passes
+        generation = int(self._progress[_GENERATION])
         start = self._position = self._find_start(pass_key)
         if worker_id == 0:
             self._begin_pass(start.epoch)
@@ -355,6 +458,10 @@ class PackStream(IterableDataset[Pack]):
         # then grow, but only to the longest pack's token count, which is known to fit in memory.
         max_tokens = packs.longest()[1] if start.epoch else 0
 
+        def finish() -> None:
+            self._progress[_FINISHED] = pass_key * _MAX_EPOCHS + start.epoch + 1
+            self._progress[_FINISHED_GENERATION] = generation
+
         try:
             for last_micro_step, pack in zip(worker_micro_steps, loaded, strict=True):
                 # Record the position at which all workers have yielded as many packs as this one.
@@ -362,13 +469,16 @@ class PackStream(IterableDataset[Pack]):
                 steps, micro_step = divmod(num_read, self.micro_steps)
                 consumed = start.packs_consumed + steps * self.packs_per_step
                 self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
+                if worker is not None and last_micro_step == num_micro_steps - 1:
+                    finish()  # A worker may only get here again when the next pass has begun.
                 yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
         finally:  # The epoch also ends if the caller stops right after the last pack.
-            # An abandoned pass may only be closed after `set_epoch` has chosen another epoch.
-            if last_micro_step == num_micro_steps - 1 and self.epoch == start.epoch:
+            # An abandoned pass may only be closed after `set_epoch`, or during the next pass.
+            is_current = generation == self._progress[_GENERATION]
+            is_current = is_current and pass_number == self._num_passes
+            if last_micro_step >= num_micro_steps - 1 and is_current:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)
-                # Publish this pass's key and the next epoch as one integer in shared memory.
-                self._progress[_PASS_AND_EPOCH] = pass_key * _MAX_EPOCHS + start.epoch + 1
+                finish()
 
     def _begin_pass(self, epoch: int) -> None:
         """Record that a pass over an epoch begins, and warn if the last one has not finished it."""
@@ -381,17 +491,37 @@ class PackStream(IterableDataset[Pack]):
         self._progress[_CHOSEN_EPOCH] = _NONE
 
 
+def _register(stream: PackStream) -> None:
+    """Let a stream claim its slots before its process forks loader workers."""
+    _streams.add(stream)
+    _watch_forks()
+
+
+@cache
+def _watch_forks() -> None:
+    """Register the hook once. A rank may start its loader without ever calling the stream."""
+
+    def claim_all() -> None:
+        for stream in list(_streams):
+            stream._claim_slots()
+
+    os.register_at_fork(before=claim_all)
+
+
+def _has_process_group() -> bool:
+    """Return whether ``torch.distributed`` has been initialised."""
+    if torch is None:
+        return False
+    return torch.distributed.is_available() and torch.distributed.is_initialized()
+
+
 def _find_rank(rank: int | None, num_ranks: int | None) -> tuple[int, int]:
     """Return the given rank and number of ranks, or else those of PyTorch. Raises ValueError."""
     if rank is not None and num_ranks is not None:
         return rank, num_ranks
     if rank is not None or num_ranks is not None:
         raise ValueError(f"rank is {rank} and num_ranks is {num_ranks}: set both or neither")
-    if (
-        torch is not None
-        and torch.distributed.is_available()
-        and torch.distributed.is_initialized()
-    ):
+    if _has_process_group():
         return torch.distributed.get_rank(), torch.distributed.get_world_size()
 
     # The launchers of PyTorch, Slurm and Open MPI set these variables.

@@ -9,13 +9,10 @@ import torch
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import PackError
-from nextscale.infra.schema import digest
 from nextscale.infra.sequence.segments import is_in_range
 from nextscale.infra.training.distributed import Ranks
-from nextscale.packing.index import ShardList, list_shards
 from nextscale.packing.packs import Pack, Packs, read_pack
 from nextscale.packing.reader import PackStream, read_ahead
-from nextscale.packing.shards import split_shard_name
 
 _REMOTE_FETCHES = 16  # Parallel reads from a remote store. For a local disk, one thread is fastest.
 
@@ -36,30 +33,6 @@ def check_shards(packs: Packs, ranks: Ranks) -> None:
                     f"shard {shard} of {packs.storage.root} has {size:,} bytes, but the index "
                     f"requires {required:,}: pack again"
                 )
-
-
-def identify_shards(packs: Packs) -> dict[str, str]:
-    """Return hashes by shard number, with which a checkpoint recognises its training packs.
-
-    Normally, this is the shard's ``identity``, a hash of its packs' checksums. Removing documents
-    rewrites a shard, and raises its version above 0. Training must still be able to resume, so such
-    a shard gets the wildcard "".
-
-    A very large folder has a `ShardList`, which keeps the hashes from before any removal. They are
-    combined into a single hash, under the number of the folder's first shard.
-    """
-    hashes = {}
-    for index in packs.folders.values():
-        if isinstance(index, ShardList):
-            batches = index.rows.select(["identity"]).to_batches(10_000)
-            batch_hashes = (digest(*batch["identity"].to_pylist()) for batch in batches)
-            number, _ = split_shard_name(index.rows["shard"][0].as_py())
-            hashes[f"{number:06d}"] = digest(*batch_hashes)
-            continue
-        for shard in list_shards(index.rows).to_pylist():
-            number, version = split_shard_name(shard["shard"])
-            hashes[f"{number:06d}"] = "" if version else shard["identity"]
-    return hashes
 
 
 def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:

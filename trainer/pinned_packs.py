@@ -68,7 +68,7 @@ def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: L
 
     Args:
         packs: The packs that the run is about to read.
-        shards: The hash of each shard in ``packs``, from `intact.identify_shards`.
+        shards: The hash of each shard in ``packs``, from `packs.identify_shards`.
         checkpoint: The checkpoint from which the run resumes.
 
     Raises:

@@ -17,7 +17,7 @@ from nextscale.infra.training.checkpoint import checkpoint_name, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.codebook import find_codebook, load_codebook
 from nextscale.packing.embedding import initial_vectors
-from nextscale.packing.packs import PackMetadata, Packs, open_packs, read_pack
+from nextscale.packing.packs import PackMetadata, Packs, identify_shards, open_packs, read_pack
 from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import (
     start_engine,
@@ -36,7 +36,7 @@ from nextscale.trainer.engine import (
     prepare_model,
 )
 from nextscale.trainer.export import INHERITED_METADATA
-from nextscale.trainer.intact import check_packs, check_shards, find_text_ids, identify_shards
+from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
 from nextscale.trainer.loader import open_stream
 from nextscale.trainer.memory import explain_out_of_memory, plan_memory
 from nextscale.trainer.model import Decoder, Weights

@@ -16,7 +16,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing import index
 from nextscale.packing.cost import Coefficients
-from nextscale.packing.packs import open_packs, read_pack
+from nextscale.packing.packs import identify_shards, open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.recipes.images import ImageRecipe
@@ -29,7 +29,6 @@ from nextscale.pipelines.stages.train.train import train_packs
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.verify import find_errors
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
-from nextscale.trainer.intact import identify_shards
 from tests.schedules import first_scales
 
 
