@@ -4,7 +4,9 @@ At each resolution level, the tokenizer accepts a few image sizes. An image is r
 size with the nearest aspect ratio, and then centre-cropped to it. Images are never enlarged.
 """
 
+import math
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_range
@@ -54,8 +56,8 @@ class LevelImage:
     """
 
     level: int  # Resolution level, such as 256.
-    jpeg_quality: int  # JPEG quality of the results, from 1 to 100.
-    max_cropped: float  # Maximum fraction of an image that cropping may remove.
+    jpeg_quality: int = 95  # JPEG quality of the results, from 1 to 100.
+    max_cropped: float = MAX_CROPPED  # Maximum fraction of an image that cropping may remove.
     # The tokenizer's image sizes at this resolution, as (height, width). Default: the paper's.
     sizes: tuple[Size, ...] = ()
 
@@ -79,6 +81,25 @@ class LevelImage:
                 f"of resolution {self.level}",
             )
         return target
+
+    @property
+    def fits_sql(self) -> str:
+        """An SQL condition on ``height`` and ``width`` for the images that `cut` would accept."""
+
+        def fits(size: Size) -> str:
+            height, width = size
+            ratio = f"(height * {width}::DOUBLE) / (width * {height}::DOUBLE)"
+            cropped = f"1 - least({ratio}, 1 / ({ratio}))"
+            return f"height >= {height} AND width >= {width} AND {cropped} <= {self.max_cropped}"
+
+        # The nearest size changes at the geometric mean of two neighbouring aspect ratios.
+        sizes = sorted(self.sizes, key=lambda size: size[0] / size[1])
+        cases = [
+            f"WHEN height / width < {math.sqrt(flat[0] / flat[1] * tall[0] / tall[1])} "
+            f"THEN {fits(flat)}"
+            for flat, tall in pairwise(sizes)
+        ]
+        return f"CASE {' '.join(cases)} WHEN true THEN {fits(sizes[-1])} END"
 
     def cut(self, rgb: Pixels, target: Size, full: Size) -> dict[str, Any]:
         """Resize and centre-crop an image to ``target``, and encode it as a JPEG.

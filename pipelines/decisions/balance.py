@@ -13,8 +13,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
-from statistics import fmean
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import duckdb
 import pyarrow as pa
@@ -22,14 +21,23 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 
+VERSION = 2  # Raise this if the same counts give other quotas.
 # These constants define `cap_for_skew`.
-_TOLERANCE = 1.15  # Topics of nearly equal size all stay complete.
-_MIN_KEPT = 0.25  # A source with one subject has too few other rows to be worth a lower cap.
-# A smaller topic may consist of a classifier's mistakes, so it has a lower weight.
-_MIN_TOPIC_ROWS = 10
-_MIN_TOPIC_FRACTION = 0.001
+_TAIL = 0.4  # The cap follows the topics of this fraction of the rows.
+_EVEN = 0.8  # A source stays complete if topics of equal size can hold this fraction of its rows.
+_MIN_KEPT = 0.5
+_WANTED = pa.schema(
+    {
+        "topic": pa.string(),
+        "repeats": pa.int32(),
+        "rate": pa.float64(),
+        "num_rows": pa.int64(),
+        "num_uses": pa.float64(),
+    }
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +50,8 @@ class Balance:
     distribution, and the result is as large as ``max_repeats`` allows. Rows are selected by a hash
     of the seed and their id. Raises ConfigError for invalid values.
     """
+
+    not_in_output: ClassVar[tuple[str, ...]] = ("level",)  # `Decision.usable` covers it.
 
     by: str = "topic"  # SQL expression that gives a row's topic, as text.
     # Fraction of rows to keep for each named topic. The rate of other topics is 1.
@@ -58,6 +68,9 @@ class Balance:
     seed: int = 0  # Seed for the random selection of rows within each topic.
     # Fraction of all rows to keep, by giving all topics the same cap.
     share: float | None = None
+    # Only images and clips that are large enough for this resolution are counted, so that the packs
+    # get the wanted topics. The default is the recipe's `documents.level`, also in mixtures.
+    level: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("keep_rates", "target"):
@@ -68,6 +81,8 @@ class Balance:
                     )
         check_range(self, ("temperature", "cap", "max_repeats", "total"), 1)
         check_range(self, ("share",), 0, 1)
+        if self.level is not None:
+            PAPER.sizes(self.level)  # This refuses an unknown level.
         if self.share is not None:
             for name in ("keep_rates", "temperature", "cap", "target"):
                 if getattr(self, name):
@@ -95,6 +110,11 @@ class Balance:
         return sorted({*self.keep_rates, *self.target})
 
     @property
+    def depends_on_counts(self) -> bool:
+        """Whether a row's repeats depend on the other rows. Only plain ``keep_rates`` do not."""
+        return not self.keep_rates or bool(self.temperature or self.cap)
+
+    @property
     def u(self) -> str:
         """The SQL expression for a row's reproducible random number, uniform in [0, 1)."""
         return uniform_sql(Purpose.RESAMPLING, "sample_id", self.seed)
@@ -107,6 +127,10 @@ class Quota(NamedTuple):
     rate: float  # Rows whose random number u is below this rate get one more repeat.
     # At most this many rows get the extra repeat, in the order of (u, sample_id).
     num_more: int | None = None
+
+    def count_uses(self, num_rows: int) -> float:
+        """Return the expected number of uses for a topic with this many rows."""
+        return num_rows * self.repeats + min(num_rows * self.rate, self.num_more or math.inf)
 
 
 def check_topics(balance: Balance | None, known: Collection[str]) -> None:
@@ -154,23 +178,31 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
 def cap_for_skew(counts: Collection[int]) -> int:
     """Return the default limit for the rows of a topic, given the row counts of all topics.
 
-    The cap is a little above the typical size of the topics other than the largest. It therefore
-    removes almost nothing from even topics, and more as they become less even. It leaves at least
-    a quarter of all rows. The paper (5.2) does not state its method.
+    As in MetaCLIP, all topics get one cap, which follows from the fraction of rows in the smallest
+    topics (H. Xu et al., arXiv:2309.16671, section 3.4). There, the cap is the topic size at one
+    quantile of the rows, which jumps if there are few topics. We take the mean size below it.
+
+    The cap is raised if it would cost many rows for little evenness. At least half of the rows
+    stay, and 3% more rows shrink the result by less than 10%. NextFlow (5.2) states no method.
     """
     total = sum(counts)
-    others = sorted(counts)[:-1]
-    if not others:
-        return total
+    if not total:
+        return 0
 
-    # Unlike the mean size, the mean of the square roots stays low if several topics are large.
-    full_weight = max(_MIN_TOPIC_ROWS, _MIN_TOPIC_FRACTION * total)
-    weights = [min(count / full_weight, 1) ** 2 for count in others]
-    typical_size = fmean(map(math.sqrt, others), weights) ** 2
+    tail_rows = remaining = _TAIL * total
+    size_sum = 0.0
+    for count in sorted(counts):
+        taken = min(count, remaining)
+        size_sum += taken * count
+        remaining -= taken
+    tail_size = round(size_sum / tail_rows)
 
+    # The largest even subset has the k largest topics, each cut to the size of the k-th.
+    even_rows = max(rank * count for rank, count in enumerate(sorted(counts, reverse=True), 1))
+    # Each row by which it misses `_EVEN` allows dropping 2.5 rows, which is half at a share of 60%.
+    min_rows = max(_MIN_KEPT * total, total - 2.5 * (_EVEN * total - even_rows))
     by_number = {str(number): count for number, count in enumerate(counts)}
-    lowest_cap = max(divide(math.ceil(_MIN_KEPT * total), by_number).values())
-    return max(round(_TOLERANCE * typical_size), lowest_cap)
+    return max(tail_size, *divide(round(min_rows), by_number).values())
 
 
 def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[str, Quota]:
@@ -249,23 +281,32 @@ def prepare_quota(
     """Create the temporary table ``quota``, with one row per topic, which `repeats_sql` reads.
 
     ``scan`` covers the rows that have passed the rules, of which there are at most ``max_rows``.
-    Their ``value`` is the random number `Balance.u`.
+    Their ``value`` is the random number `Balance.u`. The columns ``num_rows`` and ``num_uses`` have
+    each topic's size before resampling, and its expected size afterwards.
     """
-    quota_by_topic: dict[str, Quota] = {}
+    rows: list[dict[str, str | float]] = []
 
     def choose_ranks(counts: Mapping[str, int]) -> dict[str, int]:
         """Return the rank of the last row that may get an extra repeat, if a topic has a limit."""
-        quota_by_topic.update(quotas(balance, counts))
+        quota_by_topic = quotas(balance, counts)
+        rows[:] = [
+            {
+                "topic": topic,
+                "repeats": quota.repeats,
+                "rate": quota.rate,
+                "num_rows": counts[topic],
+                "num_uses": quota.count_uses(counts[topic]),
+            }
+            for topic, quota in quota_by_topic.items()
+        ]
         limits = {topic: quota.num_more or 0 for topic, quota in quota_by_topic.items()}
         return {topic: limit for topic, limit in limits.items() if 0 < limit <= counts[topic]}
 
     con.register("last_rows", find_ranked_rows(con, scan, max_rows, choose_ranks))
-    rows = [{"topic": topic, **quota._asdict()} for topic, quota in quota_by_topic.items()]
-    schema = pa.schema({"topic": pa.string(), "repeats": pa.int32(), "rate": pa.float64()})
-    con.register("wanted", pa.Table.from_pylist(rows, schema))
+    con.register("wanted", pa.Table.from_pylist(rows, _WANTED))
     con.execute("""
         CREATE OR REPLACE TEMP TABLE quota AS
-        SELECT topic, repeats, rate, value AS last_u, sample_id AS last_id
+        SELECT topic, repeats, rate, value AS last_u, sample_id AS last_id, num_rows, num_uses
         FROM wanted LEFT JOIN last_rows USING (topic)
     """)
     con.unregister("last_rows")

@@ -40,6 +40,7 @@ from nextscale.infra.tables.records import (
     load_record,
     row_spec,
 )
+from nextscale.pipelines.decisions import balance
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
@@ -63,6 +64,7 @@ MIN_PARTS_FOR_TASKS = 32  # Fewer parts are decided faster than workers can star
 # Opening a DuckDB connection takes longer than deciding a small part, so small parts share a task.
 ROWS_PER_TASK = 50_000  # A task gets no further part once it has this many rows.
 MAX_PARTS_PER_TASK = 16  # Many tiny parts still spread over several workers.
+_QUOTA_COLUMNS = "topic, repeats, rate, last_u, last_id"  # These decide a row's repeats.
 
 T = TypeVar("T")
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
@@ -123,6 +125,8 @@ class Decision(Table):
     # The kind of table. "caption_decisions" has the rules that apply after captioning, and
     # "component_decisions" has the `where` condition of a mixture component.
     stage: Stage = "decisions"
+    # An SQL condition for the rows that can become documents. Only they count for the quotas.
+    usable: str = "true"
 
     @property
     def table(self) -> str:
@@ -141,7 +145,11 @@ class Decision(Table):
     @cached_property
     def fingerprint(self) -> str:
         # Quantiles and caps depend on all rows, so that new rows may change every decision.
-        return fingerprint(self.row_spec, self.inputs)
+        of_inputs = fingerprint(self.row_spec, self.inputs)
+        if self.config.balance is None or not self.config.balance.depends_on_counts:
+            return of_inputs
+        # These are not in `row_spec`, because `hold_cuts` must survive their changes.
+        return digest(of_inputs, str(balance.VERSION), self.usable)
 
     def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
         """Return whether the table still uses frozen cut-offs, although ``hold_cuts`` is off."""
@@ -165,8 +173,9 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
 
     with databases.borrow(storage, *databases.machine_limits()) as con:
         # This also stores the new cut-offs in temporary tables of `con`, which `read_cuts` reads.
-        rejection_sqls = prepare_cuts(con, storage, parts, config)
+        rejection_sqls = prepare_cuts(con, storage, parts, config, decision.usable)
         cuts = read_cuts(con, config)
+        metadata = _describe_balance(con, decision)
         if config.hold_cuts and previous_cuts is not None:
             for name, change in changed_cuts(previous_cuts, cuts).items():
                 logger.warning(
@@ -183,11 +192,25 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
 
         written = _update_parts(con, storage, decision_of_parts, rejection_sqls, cuts, old)
 
-    metadata = {"cuts": cuts}
+    metadata["cuts"] = cuts
     record = TableRecord(
         table, decision.fingerprint, decision.row_spec, "sample_id", written, metadata
     )
     return finish(storage, record, {"decide": config}, decision.inputs, started_s)
+
+
+def _describe_balance(con: duckdb.DuckDBPyConnection, decision: Decision) -> dict[str, Any]:
+    """Return the record's metadata on resampling, with each topic's rows and wanted uses."""
+    settings = decision.config.balance
+    if settings is None:
+        return {}
+    topics = con.execute("SELECT topic, num_rows, num_uses FROM quota ORDER BY topic").fetchall()
+    return {
+        "balance_spec": row_spec({"balance": settings}),
+        "usable": decision.usable,
+        "topic_rows": {topic: num_rows for topic, num_rows, _ in topics},
+        "topic_uses": {topic: num_uses for topic, _, num_uses in topics},
+    }
 
 
 def _without_unused_duplicates(part: ScoredPart, config: Decide) -> ScoredPart:
@@ -338,7 +361,11 @@ def _fetch(con: duckdb.DuckDBPyConnection, storage: Storage, query: str) -> pa.T
 
 
 def prepare_cuts(
-    con: duckdb.DuckDBPyConnection, storage: Storage, parts: tuple[ScoredPart, ...], config: Decide
+    con: duckdb.DuckDBPyConnection,
+    storage: Storage,
+    parts: tuple[ScoredPart, ...],
+    config: Decide,
+    usable: str = "true",
 ) -> list[str]:
     """Compute the cut-offs that depend on all rows, and store them as temporary tables.
 
@@ -350,6 +377,8 @@ def prepare_cuts(
         storage: The workspace.
         parts: All parts of the dataset.
         config: The rules and the balancing.
+        usable: An SQL condition for the rows that count for the quotas. The others are resampled at
+            the same rates. If no row meets it, all rows count, because exports may still use them.
 
     Returns:
         For each rule, an SQL expression over the columns of `scores_sql`. It gives the reason for a
@@ -382,7 +411,11 @@ def prepare_cuts(
         failures.append(failure_sql(rule, cut))
 
     if config.balance:
-        prepare_quota(con, scan_passed(config.topic, config.balance.u), max_rows, config.balance)
+        for condition in dict.fromkeys([usable, "true"]):
+            topic = f"if({condition}, {config.topic}, NULL)"
+            prepare_quota(con, scan_passed(topic, config.balance.u), max_rows, config.balance)
+            if con.execute("FROM quota LIMIT 1").fetchall():
+                break
     return failures
 
 
@@ -429,7 +462,8 @@ def read_cuts(con: duckdb.DuckDBPyConnection, config: Decide) -> dict[str, Any]:
         if rule.top is not None:
             rows = con.execute(f"FROM cut_{number}").fetchall()
             quantiles[rule.name] = [list(row) for row in rows]
-    quota = con.execute("FROM quota ORDER BY topic").fetchall() if config.balance else []
+    query = f"SELECT {_QUOTA_COLUMNS} FROM quota ORDER BY topic"
+    quota = con.execute(query).fetchall() if config.balance else []
     return {"quantiles": quantiles, "quota": [list(row) for row in quota], "held": False}
 
 
@@ -464,7 +498,7 @@ def restore_cuts(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str,
     for row in held["quota"]:
         topic = row[0]
         con.execute("DELETE FROM quota WHERE topic = ?", [topic])
-        con.execute("INSERT INTO quota VALUES (?, ?, ?, ?, ?)", row)
+        con.execute(f"INSERT INTO quota ({_QUOTA_COLUMNS}) VALUES (?, ?, ?, ?, ?)", row)
 
 
 def decisions_sql(

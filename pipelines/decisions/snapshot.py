@@ -45,6 +45,7 @@ class Decided:
     parts: tuple[ScoredPart, ...]
     stale: bool  # Whether the inputs or the recipe's rules have changed since the decisions.
     held: dict[str, Any] | None = None  # The earlier cut-offs that `hold_cuts` has kept.
+    usable: str = "true"  # See `Decision.usable`.
 
     @cached_property
     def scores(self) -> str:
@@ -62,7 +63,7 @@ class Decided:
         Raises ConfigError for invalid rules.
         """
         self.config.check(self.columns(con))  # Stored rules are not trusted.
-        rejection_sqls = prepare_cuts(con, self.storage, self.parts, self.config)
+        rejection_sqls = prepare_cuts(con, self.storage, self.parts, self.config, self.usable)
         if self.held is not None:  # The decisions used the cut-offs of an earlier run.
             restore_cuts(con, self.config, self.held)
         arrivals = []
@@ -144,11 +145,13 @@ def decided(
         if len(table.parts) != count:
             raise ConfigError(f"{table.table} is older than its samples: run `nextscale curate`")
 
-    stale = Decision(dataset, parts, current or config, stage).fingerprint != record.fingerprint
+    usable = record.metadata.get("usable", "true")
+    decision = Decision(dataset, parts, current or config, stage, usable)
+    stale = decision.fingerprint != record.fingerprint
     cuts = record.metadata["cuts"]
     # "held" means that the run reused the cut-offs of an earlier run (`hold_cuts`).
     reused_cuts = cuts if cuts["held"] else None
-    return Decided(storage, dataset, config, parts, stale, reused_cuts)
+    return Decided(storage, dataset, config, parts, stale, reused_cuts, usable)
 
 
 def rules(storage: Storage, dataset: str, stage: Stage = "decisions") -> tuple[Rule, ...]:

@@ -11,8 +11,10 @@ import pyarrow.compute as pc
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.operators.image.level_image import LevelImage
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
 from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
+from nextscale.pipelines.stages.inputs import passes_gate
 
 if TYPE_CHECKING:
     from ray.data import Dataset
@@ -33,7 +35,8 @@ def resample(
     Args:
         dataset: A dataset with ``sample_id``, and with ``topic`` from the operator `topics`.
         settings: The section ``decide.balance`` of a recipe, such as ``{"share": 0.9}``. Its
-            ``by`` must be the name of a column.
+            ``by`` must be the name of a column. With ``level``, only the rows whose ``width`` and
+            ``height`` suit this resolution are counted.
         materialize: Whether to keep all rows in Ray's object store, so that they are computed only
             once. For large data, write the scored rows to Parquet, read them again, and pass False.
 
@@ -72,6 +75,9 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
     """Return the table ``quota`` of `prepare_quota`, which has one row for each topic."""
 
     def list_topics(batch: pa.Table) -> pa.Table:
+        if balance.level is not None and balance.depends_on_counts:
+            check_columns("resample", batch.schema, ["sample_id", "width", "height"])
+            batch = batch.filter(passes_gate(LevelImage(balance.level).fits_sql, batch))
         return _topics_of(batch, balance)
 
     def scan(query: str, tables: Mapping[str, pa.Table]) -> Iterator[pa.Table]:

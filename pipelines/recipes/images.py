@@ -172,6 +172,16 @@ class ImageRecipe(Recipe):
         return has_same_seed and 0 < self.documents.inversion < 1
 
     @property
+    def document_conditions(self) -> list[str]:
+        section = self.documents
+        conditions = self._size_conditions(section)
+        caption = self.captions.operator
+        has_only_given = caption.engine == "given" and not caption.styles
+        if has_only_given and not section.has_other_text and not section.allow_no_text:
+            conditions.append(f"NOT {_HAS_NO_CAPTION}")
+        return conditions
+
+    @property
     def level(self) -> int:
         return self.documents.level
 

@@ -9,6 +9,7 @@ from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import TASKS, digest
+from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables
 from nextscale.packing.cost_model import TRAINED
@@ -170,4 +171,7 @@ def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: P
     if component.level not in (None, recipe_level):
         changes["documents.level"] = component.level
         changes["tokenize.operator.level"] = component.level
+        balance = recipe.decide.balance
+        if balance and balance.level is None and recipe.level in PAPER.levels:
+            changes["decide.balance.level"] = recipe.level
     return build_recipe(config.read(path, changes))

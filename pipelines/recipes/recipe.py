@@ -40,7 +40,7 @@ from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.embeddings.stored_features import StoredFeatures
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.operators.image.level_image import MAX_CROPPED
+from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
@@ -194,7 +194,7 @@ class Pack(PackOptions):
     mode: Literal["append", "rebuild"] = "append"
     # What to do if appended packs contain documents that were since rejected, deleted or changed,
     # or too many repeats: `stop` the run, `remove` them from their packs, `rebuild` all packs, or
-    # `keep` them.
+    # `keep` them. With `stop`, documents stay if growth or a takedown has only changed the quotas.
     outdated: Literal["stop", "remove", "rebuild", "keep"] = "stop"
 
     def __post_init__(self) -> None:
@@ -727,6 +727,19 @@ class Recipe:
     def level(self) -> int | None:
         """The highest resolution of the documents' images, such as 256. None without images."""
         return None
+
+    @property
+    def document_conditions(self) -> list[str]:
+        """SQL conditions on the scores, without which a sample cannot become a document."""
+        return []
+
+    def _size_conditions(self, documents: LevelDocuments) -> list[str]:
+        """Return the `document_conditions` for samples that have one `width` and `height`."""
+        level = (self.decide.balance and self.decide.balance.level) or documents.level
+        # These are the paper's sizes, because mixtures with other tokenizers share the decisions.
+        if not self.scores or level not in PAPER.levels:
+            return []
+        return [LevelImage(level, max_cropped=documents.max_cropped).fits_sql]
 
     @property
     def has_images(self) -> bool:

@@ -139,6 +139,10 @@ class VideoRecipe(Recipe):
         object.__setattr__(self, "transitions", replace(self.transitions, operator=operator))
 
     @property
+    def document_conditions(self) -> list[str]:
+        return self._size_conditions(self.documents)
+
+    @property
     def level(self) -> int:
         return self.documents.level
 

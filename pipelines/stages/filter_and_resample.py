@@ -14,8 +14,18 @@ from nextscale.pipelines.stages.context import Curated, Run, Scored
 
 def filter_and_resample(run: Run[Recipe], scored: Scored) -> Curated:
     """Decide which samples are kept, and how often each of them is used."""
-    decisions = run.update(Decision(run.recipe.dataset, scored.parts, run.recipe.decide))
+    recipe = run.recipe
+    decision = Decision(recipe.dataset, scored.parts, recipe.decide, usable=_usable_sql(recipe))
+    decisions = run.update(decision)
     return Curated(**vars(scored), decisions=decisions)
+
+
+def _usable_sql(recipe: Recipe) -> str:
+    """Return SQL for the samples that count for resampling, because they can reach the packs."""
+    balance = recipe.decide.balance
+    if balance is None or not balance.depends_on_counts:
+        return "true"
+    return " AND ".join(recipe.document_conditions) or "true"
 
 
 def filter_captions(

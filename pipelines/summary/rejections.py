@@ -21,7 +21,7 @@ from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.images import USELESS_CAPTION_RULE
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.summary.counts import NOT_PACKED
+from nextscale.pipelines.summary.counts import NOT_PACKED, lost_sql, outcome_tables
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.summary.footage import Footage, sum_footage
 from nextscale.pipelines.summary.funnel import funnel, lost_later
@@ -267,24 +267,27 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
     """Yield what resampling has dropped, and the share of the largest topic before and after."""
     if recipe.decide.balance is None:
         return
-    decisions = load_existing(subset.storage, Tables.DECISIONS.of(recipe.dataset))
+    table = Tables.DECISIONS.of(recipe.dataset)
+    before = load_existing(recipe.storage, table).metadata.get("topic_rows")
+    lost = lost_sql(subset.storage, outcome_tables(subset.storage, recipe.dataset))
     with databases.borrow(subset.storage) as con:
-        [(num_passed, num_dropped, topic, share, new_topic, new_share)] = con.execute(
-            "SELECT sum(passed), sum(dropped), first(topic ORDER BY passed DESC, topic), "
-            "  max(passed) / sum(passed), first(topic ORDER BY uses DESC, passed DESC, topic), "
-            "  max(uses) / nullif(sum(uses), 0) "
-            "FROM ("
-            "  SELECT topic, count(*) AS passed, count_if(repeats = 0) AS dropped, "
-            f"    sum(repeats) AS uses FROM {scan(subset.storage, decisions)} "
-            "  WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:')) "
-            "  GROUP BY topic"
-            ")"
-        ).fetchall()
-    if new_share is not None:
+        [(num_passed, num_dropped, new_topic, new_share)] = con.execute(f"""
+            SELECT sum(passed), sum(dropped), first(topic ORDER BY uses DESC, passed DESC, topic),
+                max(uses) / nullif(sum(uses), 0)
+            FROM (
+                SELECT topic, count(*) AS passed, count_if(repeats = 0) AS dropped,
+                    sum(if(sample_id IN (SELECT sample_id FROM ({lost})), 0, repeats)) AS uses
+                FROM {scan(subset.storage, load_existing(subset.storage, table))}
+                WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:'))
+                GROUP BY topic
+            )
+        """).fetchall()
+    if before and new_share is not None:
+        topic = max(before, key=before.get)
         yield (
             f"resampling drops {num_dropped / num_passed:.1%} of the samples that pass the rules. "
-            f"The largest topic has {share:.1%} before ({topic}), and {new_share:.1%} after "
-            f"({new_topic}){_estimated(subset)}"
+            f"The largest topic has {before[topic] / sum(before.values()):.1%} before ({topic}), "
+            f"and {new_share:.1%} after ({new_topic}){_estimated(subset)}"
         )
 
 

@@ -119,7 +119,7 @@ def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
 def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Decide) -> RuleCounts:
     """Count which samples the validated rules in ``config`` would select, without writing them."""
     # This stores the cut-offs of `top` rules and balancing in `con`, and returns SQL for each rule.
-    rejection_sql = prepare_cuts(con, decided.storage, decided.parts, config)
+    rejection_sql = prepare_cuts(con, decided.storage, decided.parts, config, decided.usable)
     outcome = RuleCounts()
     for part in decided.parts:
         rows = con.execute(
@@ -165,14 +165,11 @@ def estimate_outcome(
     selected = passed.copy()
     repeats = passed.copy()
     if balance:
-        by_topic = {topic: count for topic, count in passed.items() if topic is not None}
-        for topic, quota in quotas(balance, by_topic).items():
-            # Every sample is used `quota.repeats` times. The fraction `quota.rate` is used once
-            # more, up to the optional limit of `quota.num_more` samples.
-            count = passed[topic]
-            num_more = min(round(count * quota.rate), quota.num_more or count)
-            selected[topic] = count if quota.repeats else num_more
-            repeats[topic] = count * quota.repeats + num_more
+        usable_rows = con.execute("SELECT topic, num_rows FROM quota").fetchall()
+        usable = {topic: subset.estimate(count) for topic, count in usable_rows}
+        for topic, quota in quotas(balance, usable).items():
+            repeats[topic] = round(passed[topic] * quota.count_uses(usable[topic]) / usable[topic])
+            selected[topic] = min(passed[topic], repeats[topic])
 
     by_outcome["kept", None] = selected.total()
     by_outcome["rejected", "balance:"] = passed.total() - selected.total()

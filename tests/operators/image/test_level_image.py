@@ -3,11 +3,13 @@
 import io
 from pathlib import Path
 
+import duckdb
 import numpy as np
+import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.infra.image.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, crop_to_aspect, decode
 from nextscale.infra.sequence.paper_schedules import ROWS, nearest_row
 from nextscale.operators.image.level_image import LevelImage
 
@@ -75,3 +77,24 @@ def test_pixels_that_are_not_square_are_corrected_before_cropping() -> None:
     Image.new("RGB", (1000, 500)).save(file, "JPEG", dpi=(200, 100))
     result = AT_256.of_file(file.getvalue())
     assert (result["height"], result["width"], result["cropped"]) == (256, 256, 0.0)
+
+
+@pytest.mark.parametrize("sizes", [(), ((256, 256),)])
+def test_the_sql_condition_predicts_which_images_fit(sizes) -> None:
+    level = LevelImage(256, sizes=sizes)
+
+    def fits(height: int, width: int) -> bool:
+        try:
+            _, cropped = crop_to_aspect(np.empty((height, width, 0)), *level.target(height, width))
+        except DecodeError:
+            return False
+        return cropped <= level.max_cropped
+
+    heights, widths = np.random.default_rng(0).lognormal(5.8, 0.8, (2, 1000)).astype(int) + 1
+    with duckdb.connect() as con:
+        con.register("images", pa.table({"height": heights, "width": widths}))
+        predicted = [
+            value for (value,) in con.sql(f"SELECT {level.fits_sql} FROM images").fetchall()
+        ]
+    assert predicted == list(map(fits, heights.tolist(), widths.tolist()))
+    assert 100 < sum(predicted) < 900

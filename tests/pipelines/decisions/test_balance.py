@@ -2,8 +2,10 @@
 
 from collections import Counter
 from fractions import Fraction
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given
@@ -221,12 +223,57 @@ def test_by_default_a_topic_with_60_percent_gets_at_most_30(others, scale) -> No
         ([20] * 6 + [1] * 5, 1),  # A classifier has made five mistakes.
         ([100] * 5 + [2] * 8, 1),
         ([10**6] * 5 + [20] * 12, 1),
-        ([990] + [1] * 10, 0.25),  # This source has one subject.
+        ([990] + [1] * 10, 1),  # This source has one subject.
+        ([500] * 3 + [10] * 4, 1),
+        ([10**6 // rank**2 for rank in range(1, 100)], 0.5),
     ],
 )
-def test_by_default_even_topics_stay_and_a_quarter_always_does(counts, min_kept) -> None:
+def test_by_default_even_topics_stay_and_half_always_does(counts, min_kept) -> None:
     cap = cap_for_skew(counts)
     assert sum(min(count, cap) for count in counts) >= min_kept * sum(counts)
+
+
+def count_kept(counts: list[int]) -> int:
+    cap = cap_for_skew(counts)
+    return sum(min(count, cap) for count in counts)
+
+
+def test_three_percent_more_rows_never_shrink_the_result_by_a_tenth() -> None:
+    rng = np.random.default_rng(0)
+    for _ in range(300):
+        spread = rng.uniform(0, 3)
+        counts = (1 + 1000 * rng.lognormal(0, spread, rng.integers(1, 30))).astype(int).tolist()
+        counts += [1] * rng.choice([0, sum(counts) // 2000])
+        num_new = int(0.03 * sum(counts))
+        grown = [[*counts, num_new], counts + [num_new // 20] * 20]
+        for shares in rng.dirichlet(np.full(len(counts), 0.05), 3):
+            grown.append((counts + rng.multinomial(num_new, shares)).tolist())
+        assert min(map(count_kept, grown)) >= 0.9 * count_kept(counts), counts
+
+
+def test_the_guide_shows_what_the_default_does() -> None:
+    def zipf(num_topics: int, exponent: float) -> list[int]:
+        return [int(10**6 / rank**exponent) for rank in range(1, num_topics + 1)]
+
+    sources = {
+        "13 equal topics": zipf(13, 0),
+        "13 topics with sizes 1 / rank^0.5": zipf(13, 0.5),
+        "13 topics with sizes 1 / rank": zipf(13, 1),
+        "13 topics with sizes 1 / rank^1.5": zipf(13, 1.5),
+        "100 topics with sizes 1 / rank": zipf(100, 1),
+        "one topic with 60%, and four equal ones": [600] + [100] * 4,
+        "one topic with 70%, and four equal ones": [700] + [75] * 4,
+        "one topic with 80%, and four equal ones": [800] + [50] * 4,
+        "3 topics of 500 images, and 4 of 10": [500] * 3 + [10] * 4,
+    }
+    rows = []
+    for name, counts in sources.items():
+        kept = count_kept(counts)
+        after = min(cap_for_skew(counts), max(counts)) / kept
+        shares = (kept / sum(counts), max(counts) / sum(counts), after)
+        rows.append(f"| {name} | {' | '.join(f'{share:.0%}' for share in shares)} |")
+    guide = Path(__file__).parents[3] / "docs/guides/meaning.md"
+    assert "\n".join(rows) in guide.read_text(), "\n".join(rows)
 
 
 def test_the_summary_states_the_largest_share_before_and_after(tmp_path, monkeypatch) -> None:
@@ -238,6 +285,6 @@ def test_the_summary_states_the_largest_share_before_and_after(tmp_path, monkeyp
     recipe = make_recipe("image", {"kind": "parquet"}, decide={"balance": {"by": "metadata->>'t'"}})
     curate(recipe)
     kept = query(recipe, "SELECT metadata->>'t' FROM results WHERE status = 'kept'")
-    assert Counter(topic for (topic,) in kept) == Counter(topics) - Counter(cat=24)
-    line = "drops 48.0% of the samples that pass the rules. The largest topic has 60.0% before "
-    assert f"{line}(cat), and 23.1% after (cat)" in loss_lines(recipe)[0]
+    assert Counter(topic for (topic,) in kept) == Counter(topics) - Counter(cat=25)
+    line = "drops 50.0% of the samples that pass the rules. The largest topic has 60.0% before "
+    assert f"{line}(cat), and 20.0% after (cat)" in loss_lines(recipe)[0]
