@@ -21,7 +21,7 @@ from nextscale.infra.sql.catalog_file import CATALOG, write_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, versions
 from nextscale.infra.tables.accounting import Account, charge_to
-from nextscale.infra.tables.names import Tables, stage_of
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table, stage_of
 from nextscale.infra.tables.records import TableRecord, hide_table
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.operator import asks_model
@@ -49,8 +49,9 @@ from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
     update_tokens,
 )
+from nextscale.pipelines.stages.pack.spec import HAS_FACTS
 from nextscale.pipelines.stages.train.train import train_config, train_packs
-from nextscale.pipelines.summary.funnel import funnel
+from nextscale.pipelines.summary.funnel import funnel, packs_of
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.summary.result import RunResult
 from nextscale.pipelines.summary.subset import save_summary
@@ -114,6 +115,7 @@ def run(
         train_config(recipe)  # Report mistakes in the `train` section before any work starts.
         _check_level(recipe, plan, steps)
         log_upgrades(recipe.storage, plan.outdated)
+        _warn_about_skewed_packs(recipe, name)
         if not yes:
             protect_results(recipe.storage, plan.outdated)
 
@@ -172,6 +174,22 @@ def _check_level(recipe: Recipe, plan: RunPlan, steps: Sequence[Step]) -> None:
         raise ConfigError(f"{problem}. If other images are larger, run `nextscale curate` first")
     if problem:
         logger.warning(f"  warning: {problem}")
+
+
+def _warn_about_skewed_packs(recipe: Recipe, name: str) -> None:
+    """Name the packs of version 0.1 in which inversion has followed the resampling."""
+    if not isinstance(recipe, ImageRecipe) or not recipe.shared_draw_skews_tasks:
+        return
+    for packs in packs_of(recipe.storage, recipe.dataset):
+        if packs.metadata.get(HAS_FACTS) or packs.table.endswith(VALIDATION_SUFFIX):
+            continue
+        fix = "pack its mixture again"
+        if packs.metadata["components"][0]["name"] == parse_table(packs.table).name:
+            fix = f"run `nextscale pack {name or 'RECIPE'} pack.outdated=rebuild`"
+        logger.warning(
+            f"  warning: {packs.table} is from nextscale 0.1, so the topics that resampling has "
+            f"reduced have too many i2t documents: {fix}"
+        )
 
 
 def _update_tables(

@@ -115,6 +115,10 @@ def stage_of(table: str, inputs: Iterable[str] = ()) -> str:
 
 PINS = "_pins"
 """The folder in a table of packs with the versions that were trained on (see `pins`)."""
+MIX = "_mix.json"
+"""The file in a table of packs with the shares of its tasks, topics and so on."""
+MIX_COUNTS = "_counts.json"
+"""The file in each folder of packs with the counts from which `MIX` is computed."""
 DRAWS = "_draws"
 """The folder in a table of held-out samples that remembers the split (see `pack.held_out`)."""
 OUTDATED = "outdated"

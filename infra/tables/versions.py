@@ -26,7 +26,15 @@ from nextscale.infra.store.part_files import SUFFIX, without_media
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import answer_files, leases
 from nextscale.infra.tables.former_samples import FORMER, save_former_rows
-from nextscale.infra.tables.names import DRAWS, OUTDATED, PINS, REPLACED_SHARDS, Tables, parse_table
+from nextscale.infra.tables.names import (
+    DRAWS,
+    MIX,
+    OUTDATED,
+    PINS,
+    REPLACED_SHARDS,
+    Tables,
+    parse_table,
+)
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file, own_files
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import TableRecord, load_record, replaced_unix_s, runs_of
@@ -168,7 +176,7 @@ def _is_among(name: str, names: set[str]) -> bool:
 
 def _recorded_names(storage: Storage, table: str) -> set[str]:
     """Return the records of a table and all that they list, whether they have expired or not."""
-    return _used_names(storage, table, oldest_s=0, released=()) | {"_complete.json"}
+    return _used_names(storage, table, oldest_s=0, released=()) | {"_complete.json", MIX}
 
 
 def _undecided_names(storage: Storage, table: str) -> set[str]:
@@ -210,7 +218,7 @@ def _used_names(
     used: set[str] = set()
     if storage.exists(f"{table}/_table.json"):
         record = storage.read_json(f"{table}/_table.json")
-        used |= {"_table.json", "_complete.json", *_files_of(record)}
+        used |= {"_table.json", "_complete.json", MIX, *_files_of(record)}
 
     variants = []
     for path, _, modified_s in storage.ages(f"{table}/_settings"):

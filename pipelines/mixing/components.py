@@ -23,6 +23,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     needs_calibration,
 )
 from nextscale.pipelines.stages.extract_codes.token_tables import chat_phases
+from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.mixture import (
     dataset_of,
     held_out_of,
@@ -114,6 +115,7 @@ def pack(
         validation = materialize(storage, held_out_packs)
     else:  # Earlier validation packs may contain documents that are now trained on.
         hide_table(storage, f"{table.table}-validation")
+    write_mix(storage, table, held_out_packs)
 
     removals = {
         component.name: count_removals(storage, component, index, packs, table.exclude)

@@ -38,6 +38,7 @@ from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_s
 from nextscale.pipelines.recipes.recipe import PackOptions
 from nextscale.pipelines.sources.source import check_name
 from nextscale.pipelines.stages.extract_codes.token_tables import DEMONSTRATION_NOTE
+from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
@@ -116,6 +117,7 @@ def write_packs(
                 tokenizer=codes.tokenizer,
             )
             packs = materialize(storage, table)
+            write_mix(storage, table)
             write_catalog(storage)
         versions.remove_expired(storage, [tokens.table, packs.table])
 

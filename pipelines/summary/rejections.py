@@ -25,6 +25,7 @@ from nextscale.pipelines.summary.counts import NOT_PACKED, lost_sql, outcome_tab
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.summary.footage import Footage, sum_footage
 from nextscale.pipelines.summary.funnel import funnel, lost_later
+from nextscale.pipelines.summary.mix import mix_warnings
 from nextscale.pipelines.summary.subset import Subset, open_subset
 
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
@@ -136,6 +137,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     if num_documents:
         lines += recipe.remarks
     lines += _crop_lines(recipe)
+    lines += mix_warnings(storage, Tables.PACKS.of(recipe.tokens_name))
 
     losses = _list_losses(steps)
     major_losses = [loss for loss in losses if loss.num_lost > loss.num_total / 2]

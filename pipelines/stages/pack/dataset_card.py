@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from nextscale.infra.cards import CARD, replace_generated
+from nextscale.infra.cards import CARD, join_sections, replace_generated
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import REPLACED_SHARDS
@@ -19,6 +19,7 @@ from nextscale.packing.index import read_shard_names
 from nextscale.packing.members import INPUT, LAYOUT, TARGET, TEXT, code_dtype
 from nextscale.packing.provenance import PROVENANCE, describe_packs
 from nextscale.pipelines.stages.pack.provenance import load_provenance
+from nextscale.pipelines.summary.mix import describe_mix, load_mix
 
 _INTRODUCTION = (
     "# Tokenized training data\n\n"
@@ -87,7 +88,8 @@ def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: 
     shard_folders = dict.fromkeys(f"{folder}/{pattern}".rpartition("/")[0] for pattern in shards)
     origin = describe_packs(load_provenance(storage, list(shard_folders)))
     old_text = old_card[header.end() :] if header else old_card
-    text = replace_generated(old_text, f"{_INTRODUCTION}\n\n{origin}")
+    mix = describe_mix(load_mix(storage, folder))
+    text = replace_generated(old_text, join_sections([_INTRODUCTION, mix, origin]))
     new_card = f"---\n{yaml.safe_dump(fields, sort_keys=False)}---\n{text}"
     if new_card != old_card:
         storage.write(path, new_card.encode())

@@ -13,6 +13,7 @@ from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.held_out import is_empty, validation_packs
 from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.stages.pack.spec import PackComponent, count_text_ids
@@ -36,10 +37,12 @@ def pack(run: Run[Recipe], tokens: Sequence[TableRecord]) -> None:
     validation = validation_packs(recipe.validation_name, packs)
     if recipe.hold_out and not is_empty(recipe.storage, validation):
         run.update(validation)
+        write_mix(recipe.storage, packs, validation)
         return
 
     # Earlier validation packs contain documents that are now trained on.
     hide_table(recipe.storage, validation.table)
+    write_mix(recipe.storage, packs)
     if recipe.hold_out:
         logger.warning(
             f"  warning: hold_out is {recipe.hold_out}, which selects none of the documents, so "

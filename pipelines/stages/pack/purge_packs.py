@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import OUTDATED, REPLACED_SHARDS
+from nextscale.infra.tables.names import MIX, MIX_COUNTS, OUTDATED, REPLACED_SHARDS
 from nextscale.infra.tables.own_files import own_files, own_parquet_files
 from nextscale.infra.tables.records import (
     LACKS_ROWS,
@@ -197,6 +197,9 @@ def _remove_repeats(
         else:
             packs = _find_packs(storage, folder, documents)
         if packs:
+            # The next run counts the mix again. Until then, the cards do not show one.
+            storage.remove(f"{folder}/{MIX_COUNTS}")
+            storage.remove(f"{table}/{MIX}")
             # The new index needs the cost model of the run that wrote this folder. Search all table
             # versions, because disabled validation packs have no current version.
             run = run_of(storage, _records_by_folder(storage, table)[folder])

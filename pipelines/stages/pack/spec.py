@@ -20,6 +20,9 @@ from nextscale.packing.strategies import Packing
 from nextscale.tokenize_offline.protocol import VisualTokenizer
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
+HAS_FACTS = "has_facts"
+"""The metadata key of packs whose folders all list their `document_facts`, unlike those of 0.1."""
+
 
 class Subset(NamedTuple):
     """A random subset: the documents whose first sample has a draw below ``limit``."""

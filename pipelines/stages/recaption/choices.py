@@ -182,21 +182,31 @@ class UsableChoicesInput(_ChoicesInput):
             storage, dataset_part, self.captions, dataset_part.index, "sample_id", "variants"
         )
         is_needed = pc.is_in(captions["sample_id"], rows["sample_id"].combine_chunks())
-        # The column `checks` lists the checks that a variant has failed.
-        conditions = ["error IS NULL", "len(checks) = 0"]
-        conditions += [value_sql(condition) for condition in self.conditions]
-        query = f"""
-            SELECT sample_id, list({{'text': text, 'weight': weight}} ORDER BY list_index)
-            FROM (
-                SELECT sample_id, generate_subscripts(variants, 1) AS list_index,
-                    unnest(variants, max_depth := 2)
-                FROM captions
-            )
-            WHERE {" AND ".join(conditions)} GROUP BY sample_id HAVING count(*) > 1
-        """
-        with connect_in_memory() as con:
-            con.register("captions", captions.filter(is_needed))
-            return dict(con.sql(query).fetchall())
+        return usable_variants(captions.filter(is_needed), self.conditions)
+
+
+def usable_variants(captions: pa.Table, conditions: Sequence[str], field: str = "text") -> Choices:
+    """Return a field and the weight of each variant that passes, for samples with more than one.
+
+    Args:
+        captions: Rows of a table of captions, with ``sample_id`` and ``variants``.
+        conditions: The result of `variant_conditions`.
+        field: The field of the variants to return.
+    """
+    # The column `checks` lists the checks that a variant has failed.
+    passes = " AND ".join(["error IS NULL", "len(checks) = 0", *map(value_sql, conditions)])
+    query = f"""
+        SELECT sample_id, list({{'{field}': {field}, 'weight': weight}} ORDER BY list_index)
+        FROM (
+            SELECT sample_id, generate_subscripts(variants, 1) AS list_index,
+                unnest(variants, max_depth := 2)
+            FROM captions
+        )
+        WHERE {passes} GROUP BY sample_id HAVING count(*) > 1
+    """
+    with connect_in_memory() as con:
+        con.register("captions", captions)
+        return dict(con.sql(query).fetchall())
 
 
 def conditions_on_texts(

@@ -3,8 +3,10 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.mixing.components import MixResult
 from nextscale.pipelines.stages.pack.removals import format_removals
+from nextscale.pipelines.summary.mix import mix_warnings
 
 
 def result_lines(result: MixResult) -> Iterator[str]:
@@ -15,6 +17,7 @@ def result_lines(result: MixResult) -> Iterator[str]:
     yield f"{metadata['dropped_captions']:,} prompts dropped, {metadata['cut']:,} documents cut"
     for record in filter(None, (result.packs, result.validation)):
         yield f"{record.num_rows:,} packs in {result.workspace}/{record.table}"
+    yield from mix_warnings(Storage(result.workspace), result.packs.table)
     if result.validation is None:
         yield "no validation packs: set or raise `hold_out` in the recipes of the datasets"
 

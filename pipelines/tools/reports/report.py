@@ -218,6 +218,7 @@ def _sections(
         **_reconstructions(recipe),
         "tokens": tokens,
         "packs": _pack_sections(storage, dataset),
+        "mixes": sections.mix_sections(storage, dataset),
         "job": stored_nodes(recipe),
     }
 

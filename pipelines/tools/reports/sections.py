@@ -7,6 +7,7 @@ from typing import NamedTuple
 import duckdb
 
 from nextscale.infra.image.pixels import decode
+from nextscale.infra.schema import TASKS
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -14,6 +15,8 @@ from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.thresholds import Side, Threshold, thresholds
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
+from nextscale.pipelines.summary.funnel import packs_of
+from nextscale.pipelines.summary.mix import TASK_BY_TOPIC, Share, load_mix
 from nextscale.pipelines.tools.pages.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.tools.reports.contact_sheets import (
     PICK_ORDER,
@@ -114,6 +117,33 @@ class PackSection(NamedTuple):
     cost: BarChart | None
     cost_label: str
     lengths: BarChart | None
+
+
+class MixSection(NamedTuple):
+    """What a recipe or mixture asks for, and what its packs contain."""
+
+    table: str
+    shares: list[Share]
+    tasks: list[str]  # The tasks that occur in `by_topic`.
+    by_topic: dict[str, dict[str, Share]]  # The share of each task, by topic and task.
+
+
+def mix_sections(storage: Storage, dataset: str) -> list[MixSection]:
+    """Return a section for each table of training packs that contains a dataset."""
+    mixes = []
+    for record in packs_of(storage, dataset):
+        shares = []
+        by_topic: dict[str, dict[str, Share]] = {}
+        for share in load_mix(storage, record.table):
+            if share.kind == TASK_BY_TOPIC:
+                topic = f"{share.component}: {share.topic}" if share.component else share.topic
+                by_topic.setdefault(topic, {})[share.name] = share
+            else:
+                shares.append(share)
+        tasks = [task for task in TASKS if any(task in row for row in by_topic.values())]
+        if shares:
+            mixes.append(MixSection(record.table, shares, tasks, by_topic))
+    return mixes
 
 
 def rule_section(

@@ -184,6 +184,8 @@ def status(recipe: Recipe) -> list[State]:
     packs_state = state_of(storage, Comparison(packs_spec, packs))
     if packs is not None and packs_state.state == "done" and packs.metadata.get("num_outdated"):
         kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
+        if packs.metadata.get("num_displaced"):
+            kept = f"{packs.metadata['num_displaced']:,} documents that resampling has displaced"
         packs_state = packs_state._replace(reason=f"{packs_state.reason}, with {kept}")
     states.append(packs_state)
 

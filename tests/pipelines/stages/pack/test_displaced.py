@@ -1,0 +1,161 @@
+"""Resampling counts the images that reach the packs, and its moving quotas never stop `pack`."""
+
+import io
+import json
+from collections import Counter
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+import nextscale
+from nextscale.infra.draws import Purpose
+from nextscale.pipelines.stages.build_documents import images
+from nextscale.pipelines.stages.pack.spec import HAS_FACTS
+from tests.answers import draw_png
+from tests.pipelines.mix_audit.project import TOKENIZER
+from tests.pipelines.projects import command, save_recipe, select
+
+BALANCE = {"by": "metadata ->> 'subject'"}
+PACKS = "workspace/packs/pool-64"
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def add_images(name: str, counts: dict[str, int], side=64, caption="A field of colours.") -> None:
+    rows = []
+    for subject, count in counts.items():
+        for number in range(count):
+            seed = int.from_bytes(f"{name}{subject}{number}".encode())
+            file = io.BytesIO()
+            Image.open(io.BytesIO(draw_png(seed))).resize((side, side)).save(file, "PNG")
+            rows.append({"image": file.getvalue(), "caption": caption, "subject": subject})
+    Path("pool").mkdir(exist_ok=True)
+    pq.write_table(pa.Table.from_pylist(rows), f"pool/{name}.parquet")
+
+
+def write_recipe(balance=BALANCE, rules=(), **sections) -> str:
+    sections |= {"decide": {"balance": balance, "rules": rules}, "tokenize": {}, "pack": {}}
+    return save_recipe("pool", "parquet", tokenizer=TOKENIZER, **sections)
+
+
+def packed_ids() -> list[str]:
+    packs = nextscale.open_packs(PACKS)
+    return sorted(record.doc_id for number in range(len(packs)) for record in packs[number].records)
+
+
+def current_ids() -> list[str]:
+    return select("SELECT doc_id FROM documents WHERE error IS NULL")
+
+
+@pytest.fixture
+def displaced() -> set[str]:
+    """Pack a source of one subject, let others arrive, and return the displaced documents."""
+    add_images("0", {"people": 60})
+    command("pack", write_recipe())
+    add_images("1", dict.fromkeys(("food", "cars", "maps", "ships"), 10))
+    printed = command("pack", "pool.yaml")
+    assert "keeps 50 documents that resampling has since displaced" in printed
+    assert "has 60.0% of `topic people`, but 20.0% was asked for" in printed
+    return set(packed_ids()) - set(current_ids())
+
+
+def test_displaced_documents_stay_until_they_are_removed(displaced) -> None:
+    assert len(displaced) == 50
+    assert "| topic 1 | 20.0% | **60.0%** |" in Path(PACKS, "README.md").read_text()
+    assert "50 documents that resampling has displaced" in command("status", "pool.yaml")
+    command("packs", "verify", "pool.yaml")
+    command("report", "pool.yaml")
+    assert "⚠ 60.0%" in Path("workspace/report.html").read_text()
+
+    assert "warning" not in command("pack", "pool.yaml", "pack.outdated=remove")
+    assert packed_ids() == current_ids()
+    assert "| topic 1 | 20.0% | 20.0% |" in Path(PACKS, "README.md").read_text()
+
+
+def test_a_displaced_document_that_returns_is_not_packed_twice(displaced) -> None:
+    add_images("2", dict.fromkeys(("food", "cars", "maps", "ships"), 50))
+    assert "has since displaced" not in command("pack", "pool.yaml")
+    assert packed_ids() == current_ids()
+
+
+def test_rules_new_settings_and_takedowns_reach_displaced_documents(displaced) -> None:
+    sample = select("SELECT sample_id FROM results WHERE reason = 'balance:people'")[0]
+    write_recipe(rules=[{"name": "one", "keep": f"sample_id <> '{sample}'"}])
+    assert " 1 packed documents were since rejected" in command("pack", "pool.yaml", status=2)
+    write_recipe(BALANCE | {"cap": 9})
+    assert " 55 packed documents were since rejected" in command("pack", "pool.yaml", status=2)
+
+    command("pack", write_recipe())
+    command("forget", "pool.yaml", "--where", f"sample_id = '{sample}'", "--yes")
+    assert len(displaced - set(packed_ids())) == 1
+    command("pack", "pool.yaml")
+    assert "| topic 1 | 20.0% | **59.6%** |" in Path(PACKS, "README.md").read_text()
+
+
+def test_fewer_repeats_after_growth_do_not_stop_pack() -> None:
+    add_images("0", {"people": 2, "food": 2})
+    target = {"target": {"people": 0.5, "food": 0.5}, "max_repeats": 4}
+    command("pack", write_recipe(BALANCE | target))
+    add_images("1", {"food": 6})
+    assert "keeps 2 documents" in command("pack", "pool.yaml")
+    assert set(packed_ids()) == set(current_ids())
+
+
+def test_only_images_that_can_become_documents_are_counted() -> None:
+    add_images("0", {"people": 30} | dict.fromkeys(("food", "cars", "maps", "ships"), 5))
+    add_images("small", {"food": 25, "cars": 25}, side=32)
+    add_images("untitled", {"maps": 25, "ships": 25}, caption="")
+    printed = command("curate", write_recipe())
+    used = "SELECT sample_ids[1] FROM documents WHERE error IS NULL"
+    topics = select(f"SELECT topic FROM decisions WHERE sample_id IN ({used})")
+    assert set(Counter(topics).values()) == {5}
+    assert "The largest topic has 60.0% before (people), and 20.0% after" in printed
+
+
+def test_a_mixture_at_another_level_shares_the_recipes_selection() -> None:
+    add_images("0", {"people": 6, "food": 2, "cars": 2}, side=128)
+    add_images("small", {"food": 4, "cars": 4})
+    settings = {"decide": {"balance": BALANCE}, "documents": {"level": 128}}
+    settings["tokenizer"] = "nextscale.examples.own_tokenizer:Mosaic"
+    command("curate", save_recipe("pool", "parquet", **settings))
+    decisions = select("FROM decisions")
+    component = {"name": "low", "recipe": "pool.yaml", "level": 64, "share": 1}
+    mixture = {
+        "kind": "mixture",
+        "name": "all",
+        "workspace": "workspace",
+        "components": [component],
+    }
+    Path("all.yaml").write_text(json.dumps(mixture))
+    command("pack", "all.yaml")
+    assert select("FROM decisions") == decisions
+
+
+@pytest.mark.parametrize("balance", [BALANCE, None])
+def test_documents_of_version_0_1_only_change_their_task_if_it_is_skewed(balance) -> None:
+    add_images("0", {"people": 60} | dict.fromkeys(("food", "cars", "maps", "ships"), 10))
+    write_recipe(balance, documents={"level": 64, "inversion": 0.2})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(images, "_choose_inversion_draw", lambda recipe: Purpose.RESAMPLING)
+        command("pack", "pool.yaml")
+    path = Path(PACKS, "_table.json")
+    record = json.loads(path.read_text())
+    del record["metadata"][HAS_FACTS]
+    path.write_text(json.dumps(record))
+    before = packed_ids()
+
+    warning = "packs/pool-64 is from nextscale 0.1"
+    if balance is None:
+        assert warning not in command("pack", "pool.yaml")
+        assert packed_ids() == before
+        return
+    assert warning in command("pack", "pool.yaml", status=2)
+    command("pack", "pool.yaml", "pack.outdated=rebuild")
+    assert packed_ids() == current_ids() != before
+    assert "warning" not in command("pack", "pool.yaml")
