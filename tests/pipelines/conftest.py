@@ -123,7 +123,7 @@ def _recipe(mixed_photos: Path, workspace: Path) -> ImageRecipe:
         workspace=str(workspace),
         sources=(Source(name="some", kind="folder", path=str(mixed_photos), part_rows=7),),
         scores=(HEURISTICS,),
-        decide=Decide(rules=RULES, balance=Balance(by="format", cap=4)),
+        decide=Decide(rules=RULES, balance=Balance(by="format", cap=3)),
     )
 
 

@@ -125,9 +125,9 @@ def _is_displaced_sql(storage: Storage, packs: TableRecord, component: PackCompo
         SELECT doc_id, unnest(sample_ids) AS sample_id
         FROM {scan_files(storage, files, by_name=True)} SEMI JOIN outdated USING (doc_id)
     """
-    decisions = f"FROM {scan(storage, component.decisions[0])}"
+    decisions = f"FROM {scan(storage, component.decisions[0])} AS decisions"
     for record in component.held_out:
-        decisions += f" ANTI JOIN {scan(storage, record)} USING (sample_id)"
+        decisions += f" ANTI JOIN (FROM {scan(storage, record)}) USING (sample_id)"
     # Rules come before resampling, so a sample with such a reason has passed them.
     dropped = f"""
         SELECT doc_id FROM ({samples}) LEFT JOIN ({decisions}) USING (sample_id) GROUP BY doc_id

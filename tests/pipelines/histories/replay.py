@@ -208,6 +208,9 @@ class Replay:
             error = self.driver.try_command("pack", "pack.outdated=remove", "--allow-empty")
             if not error:
                 assert before - self._count_packed(), "pack stopped without outdated documents"
+        elif option == "outdated=stop" and not error and self.model.settings.balance:
+            self._check_packs(error, allow_outdated=True)  # Displaced documents stay.
+            error = self.driver.try_command("pack", "pack.outdated=remove", "--allow-empty")
         self._check_packs(error, allow_outdated=option == "outdated=keep")
 
     def compact(self) -> None:

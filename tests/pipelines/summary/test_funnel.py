@@ -163,7 +163,7 @@ def test_topics_are_counted_before_and_after_balancing(curated: Recipe) -> None:
     by_step = dict(funnel(curated.storage, curated.dataset))
     assert sum(t.kept for t in counts.values()) == by_step["kept"]
     assert sum(t.passed - t.selected for t in counts.values()) == by_step["rejected balance"]
-    # The recipe balances by format, with a cap of 4.
+    # The recipe balances by format, with a cap of 3.
     assert max(t.selected for t in counts.values()) == 4
 
 

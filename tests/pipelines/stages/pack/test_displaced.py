@@ -3,6 +3,7 @@
 import io
 import json
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
@@ -12,8 +13,14 @@ from PIL import Image
 
 import nextscale
 from nextscale.infra.draws import Purpose
+from nextscale.infra.schema import HELD_OUT, doc_id
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.engine.whole_table import write_rows
 from nextscale.pipelines.stages.build_documents import images
-from nextscale.pipelines.stages.pack.spec import HAS_FACTS
+from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
+from nextscale.pipelines.stages.pack.packed_versions import find_outdated
+from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent
 from tests.answers import draw_png
 from tests.pipelines.mix_audit.project import TOKENIZER
 from tests.pipelines.projects import command, save_recipe, select
@@ -159,3 +166,17 @@ def test_documents_of_version_0_1_only_change_their_task_if_it_is_skewed(balance
     command("pack", "pool.yaml", "pack.outdated=rebuild")
     assert packed_ids() == current_ids() != before
     assert "warning" not in command("pack", "pool.yaml")
+
+
+def test_a_displaced_document_is_outdated_if_a_duplicate_is_held_out(displaced) -> None:
+    storage = Storage("workspace")
+    packs = load_record(storage, "packs/pool-64")
+    tokens = load_record(storage, "tokens/pool-64")
+    sample = select("SELECT sample_id FROM results WHERE reason = 'balance:people'")[0]
+    rows = pa.Table.from_pylist([{"sample_id": sample, "role": "related"}], HELD_OUT)
+    held_out = write_rows(storage, "held_out/pool", "0" * 32, rows)
+    held_out = replace(held_out, metadata={HELD_OUT_VERSIONS: {"": ""}})
+    decisions = (load_record(storage, "decisions/pool"),)
+    component = PackComponent("pool-64", tokens, decisions=decisions, held_out=(held_out,))
+    outdated = find_outdated(storage, packs, component, keeps_displaced=True)
+    assert list(outdated.first_repeats) == [doc_id("pool", "t2i", [sample])]
