@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +35,9 @@ from nextscale.packing.best_fit import MIN_COMPILED, best_fit
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine import tasks
-from nextscale.pipelines.stages.pack import write_packs, write_shards
+from nextscale.pipelines.stages.pack import packed_versions, write_packs, write_shards
+from nextscale.pipelines.stages.pack.count_mix import write_mix
+from nextscale.pipelines.stages.pack.document_facts import read_facts
 from nextscale.pipelines.stages.pack.held_out import HeldOutTable, Split, validation_packs
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
@@ -59,6 +61,7 @@ def template(with_codes: bool) -> pa.Table:
         ids, codes = rng.integers(0, 5000, length), rng.integers(0, 16_384, SCHEDULE.num_codes)
         image = {"kind": "image", "role": "target", "loss": True, "schedule": str(SCHEDULE)}
         image |= dict.fromkeys(("input_xor", "target_codes"), codes if with_codes else [])
+        image["sampled"] = [0] * SCHEDULE.num_scales
         segments = [{"kind": "text", "loss": True, "text_ids": ids}, image]
         counts = count([Text(ids), Image(SCHEDULE, codes, codes)])._asdict()
         rows.append({"task": "t2i", "source": "web", "segments": segments, **counts})
@@ -114,6 +117,14 @@ def count_requests() -> None:
     for name, weight in (("read", 1), ("write", 1), ("read_table", 4), ("open", 4)):
         setattr(Storage, name, counted(getattr(Storage, name), weight))
 
+    def read_facts_timed(*args: Any) -> pa.Table:
+        started = time.process_time()
+        facts = read_facts(*args)
+        totals.update(facts_ms=round(1000 * (time.process_time() - started)))
+        return facts
+
+    vars(packed_versions).update(read_facts=read_facts_timed)
+
 
 def run_task(work: Callable[..., Any], values: tuple[Any, ...]) -> tuple[Any, Counter[str]]:
     totals.clear()
@@ -135,6 +146,11 @@ def measure(name: str, step: Callable[[Storage], TableRecord], storage: Storage)
         f"{totals['requests']:>9,} {sum(f[1] for f in storage.find(record.table)) / 1e6:>10.1f}",
         flush=True,
     )
+    return record
+
+
+def count_mix(packs: write_packs.PackTable, record: TableRecord, storage: Storage) -> TableRecord:
+    write_mix(storage, packs)
     return record
 
 
@@ -165,6 +181,8 @@ def run(folder: str, with_shards: bool, hold_out: float, pool: ProcessPoolExecut
         components = (replace(component, held_out=(held_out,)),)
         packs = write_packs.PackTable("web", components, Packing(), coefficients, append=True)
         record = measure(f"{name}: packs", packs.materialize, storage)
+        print(f"{'  of it, facts of the mix':<34} {totals['facts_ms'] / 1000:>8.2f}")
+        measure(f"{name}: mix", partial(count_mix, packs, record), storage)
         measure(f"{name}: validation", validation_packs("validation", packs).materialize, storage)
     plan = (storage.read_table(path, ["doc_id", "pack"]) for path in record.metadata["plan"][-2:])
     print(f"{record.num_rows:,} packs, {digest(*(str(rows.to_pydict()) for rows in plan))[:12]}")

@@ -11,6 +11,7 @@ micro-step m of rank r reads position ``s + m N + r``, so that all ranks process
 at the same time.
 """
 
+import copy
 import logging
 import os
 import sys
@@ -170,6 +171,9 @@ class PackStream(IterableDataset[Pack]):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         _register(self)
+
+    def __copy__(self) -> "PackStream":
+        return copy.deepcopy(self, {id(self.packs): self.packs})
 
     @property
     def rank(self) -> int:

@@ -185,10 +185,10 @@ def _warn_about_skewed_packs(recipe: Recipe, name: str) -> None:
             continue
         fix = "pack its mixture again"
         if packs.metadata["components"][0]["name"] == parse_table(packs.table).name:
-            fix = f"run `nextscale pack {name or 'RECIPE'} pack.outdated=rebuild`"
+            fix = f"run `nextscale pack {name or 'RECIPE'} pack.mode=rebuild`"
         logger.warning(
-            f"  warning: {packs.table} is from nextscale 0.1, so the topics that resampling has "
-            f"reduced have too many i2t documents: {fix}"
+            f"  warning: {packs.table} is from nextscale 0.1, which gave too many i2t documents to "
+            f"the topics that resampling has reduced: {fix}"
         )
 
 

@@ -39,6 +39,9 @@ _WANTED = pa.schema(
     }
 )
 
+UNUSABLE = "\x01"
+"""The prefix with which a scan marks the topics of rows that cannot become documents."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Balance:
@@ -283,30 +286,40 @@ def prepare_quota(
     ``scan`` covers the rows that have passed the rules, of which there are at most ``max_rows``.
     Their ``value`` is the random number `Balance.u`. The columns ``num_rows`` and ``num_uses`` have
     each topic's size before resampling, and its expected size afterwards.
+
+    Rows with the prefix `UNUSABLE` are not counted, and are resampled at the rate of their topic.
+    A topic that only has such rows still gets a quota, because exports may use them.
     """
     rows: list[dict[str, str | float]] = []
 
-    def choose_ranks(counts: Mapping[str, int]) -> dict[str, int]:
+    def choose_ranks(all_counts: Mapping[str, int]) -> dict[str, int]:
         """Return the rank of the last row that may get an extra repeat, if a topic has a limit."""
-        quota_by_topic = quotas(balance, counts)
-        rows[:] = [
-            {
-                "topic": topic,
-                "repeats": quota.repeats,
-                "rate": quota.rate,
-                "num_rows": counts[topic],
-                "num_uses": quota.count_uses(counts[topic]),
-            }
-            for topic, quota in quota_by_topic.items()
-        ]
-        limits = {topic: quota.num_more or 0 for topic, quota in quota_by_topic.items()}
-        return {topic: limit for topic, limit in limits.items() if 0 < limit <= counts[topic]}
+        counts = {
+            key: count
+            for key, count in all_counts.items()
+            if not (key.startswith(UNUSABLE) and key[1:] in all_counts)
+        }
+        usable = {key: count for key, count in counts.items() if not key.startswith(UNUSABLE)}
+        by_topic = quotas(balance, {key.removeprefix(UNUSABLE): counts[key] for key in counts})
+        by_topic |= quotas(balance, usable)
+
+        rows.clear()
+        ranks = {}
+        for key, count in counts.items():
+            quota = by_topic[key.removeprefix(UNUSABLE)]
+            sizes = {"num_rows": count, "num_uses": quota.count_uses(count)}
+            rows.append({"topic": key, "repeats": quota.repeats, "rate": quota.rate, **sizes})
+            if quota.num_more and quota.num_more <= count:
+                ranks[key] = quota.num_more
+        return ranks
 
     con.register("last_rows", find_ranked_rows(con, scan, max_rows, choose_ranks))
     con.register("wanted", pa.Table.from_pylist(rows, _WANTED))
-    con.execute("""
+    con.execute(f"""
         CREATE OR REPLACE TEMP TABLE quota AS
-        SELECT topic, repeats, rate, value AS last_u, sample_id AS last_id, num_rows, num_uses
+        SELECT ltrim(topic, '{UNUSABLE}') AS topic, repeats, rate, value AS last_u,
+            sample_id AS last_id, num_rows, num_uses,
+            NOT starts_with(wanted.topic, '{UNUSABLE}') AS is_usable
         FROM wanted LEFT JOIN last_rows USING (topic)
     """)
     con.unregister("last_rows")

@@ -204,7 +204,10 @@ def _describe_balance(con: duckdb.DuckDBPyConnection, decision: Decision) -> dic
     settings = decision.config.balance
     if settings is None:
         return {}
-    topics = con.execute("SELECT topic, num_rows, num_uses FROM quota ORDER BY topic").fetchall()
+    topics = con.execute("""
+        SELECT topic, num_rows, num_uses FROM quota
+        QUALIFY is_usable OR NOT bool_or(is_usable) OVER () ORDER BY topic
+    """).fetchall()
     return {
         "balance_spec": row_spec({"balance": settings}),
         "usable": decision.usable,
@@ -377,8 +380,7 @@ def prepare_cuts(
         storage: The workspace.
         parts: All parts of the dataset.
         config: The rules and the balancing.
-        usable: An SQL condition for the rows that count for the quotas. The others are resampled at
-            the same rates. If no row meets it, all rows count, because exports may still use them.
+        usable: An SQL condition for the rows that count for the quotas (see `prepare_quota`).
 
     Returns:
         For each rule, an SQL expression over the columns of `scores_sql`. It gives the reason for a
@@ -411,11 +413,8 @@ def prepare_cuts(
         failures.append(failure_sql(rule, cut))
 
     if config.balance:
-        for condition in dict.fromkeys([usable, "true"]):
-            topic = f"if({condition}, {config.topic}, NULL)"
-            prepare_quota(con, scan_passed(topic, config.balance.u), max_rows, config.balance)
-            if con.execute("FROM quota LIMIT 1").fetchall():
-                break
+        topic = f"if({usable}, '', '{balance.UNUSABLE}') || {config.topic}"
+        prepare_quota(con, scan_passed(topic, config.balance.u), max_rows, config.balance)
     return failures
 
 

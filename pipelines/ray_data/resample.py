@@ -12,7 +12,13 @@ from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.operators.image.level_image import LevelImage
-from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
+from nextscale.pipelines.decisions.balance import (
+    UNUSABLE,
+    Balance,
+    absent_topics,
+    prepare_quota,
+    repeats_sql,
+)
 from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
 from nextscale.pipelines.stages.inputs import passes_gate
 
@@ -75,10 +81,12 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
     """Return the table ``quota`` of `prepare_quota`, which has one row for each topic."""
 
     def list_topics(batch: pa.Table) -> pa.Table:
-        if balance.level is not None and balance.depends_on_counts:
-            check_columns("resample", batch.schema, ["sample_id", "width", "height"])
-            batch = batch.filter(passes_gate(LevelImage(balance.level).fits_sql, batch))
-        return _topics_of(batch, balance)
+        rows = _topics_of(batch, balance)
+        if balance.level is None or not balance.depends_on_counts:
+            return rows
+        check_columns("resample", batch.schema, ["width", "height"])
+        prefixes = pc.if_else(passes_gate(LevelImage(balance.level).fits_sql, batch), "", UNUSABLE)
+        return rows.set_column(0, "topic", pc.binary_join_element_wise(prefixes, rows["topic"], ""))
 
     def scan(query: str, tables: Mapping[str, pa.Table]) -> Iterator[pa.Table]:
         ranked = f"SELECT *, {balance.u} AS value FROM topics WHERE topic IS NOT NULL"

@@ -130,6 +130,7 @@ def purge_packs(
         documents: The doc_ids to remove.
     """
     all_repeats = dict.fromkeys(documents, 0)
+    storage.remove(f"{table}/{MIX}")  # It also names the topics of samples that are not packed.
     _remove_repeats(storage, table, folders, all_repeats, is_takedown=True)
     for folder, listing in product(folders, _LISTINGS):
         _edit_listing(storage, f"{folder}/{OUTDATED}/{listing}", all_repeats, _drop_repeats)

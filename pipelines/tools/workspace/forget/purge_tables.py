@@ -146,12 +146,16 @@ def purge_table(
 
 
 def _purge_metadata(metadata: dict[str, Any], removal: Removal) -> dict[str, Any]:
-    """Remove sample ids from a record's largest duplicate groups and from its rules' cut-offs."""
+    """Remove the counts of topics, and sample ids from the largest groups and the cut-offs."""
     if "largest" in metadata:
         # Each group is [its representative's sample id, its size].
         largest = [group for group in metadata["largest"] if group[0] not in removal.samples]
         metadata = metadata | {"largest": largest}
 
+    # A topic may name a person. The next run counts the topics again.
+    metadata = {
+        name: metadata[name] for name in metadata if name not in ("topic_rows", "topic_uses")
+    }
     cuts = metadata.get("cuts")
     if cuts:
         quantiles = {name: _shorten_ids(rows, removal) for name, rows in cuts["quantiles"].items()}

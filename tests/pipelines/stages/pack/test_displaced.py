@@ -125,6 +125,27 @@ def test_only_images_that_can_become_documents_are_counted() -> None:
     assert "The largest topic has 60.0% before (people), and 20.0% after" in printed
 
 
+def test_a_topic_without_usable_images_is_still_resampled() -> None:
+    add_images("0", {"people": 8})
+    add_images("small", {"icons": 8, "maps": 8}, side=32)
+    printed = command("curate", write_recipe(BALANCE | {"cap": 5, "keep_rates": {"icons": 0}}))
+    kept = select("SELECT topic FROM decisions WHERE status = 'kept'")
+    assert Counter(kept) == {"people": 5, "maps": 5}
+    assert "names the topic" not in printed
+
+
+def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
+    add_images("0", {"people": 8, "Zelda": 1})
+    command("pack", write_recipe(rules=[{"name": "all", "keep": "true"}]), "pack.repeats=2")
+    assert "Zelda" in Path(PACKS, "_mix.json").read_text()
+    command("forget", "pool.yaml", "--where", "metadata ->> 'subject' = 'Zelda'", "--yes")
+    command("pack", "pool.yaml", "pack.repeats=2")
+    files = (path for path in Path("workspace/packs").rglob("*") if path.is_file())
+    assert not [path for path in files if b"Zelda" in path.read_bytes()]
+    for path in Path("workspace/decisions").rglob("*.json"):
+        assert "Zelda" not in json.loads(path.read_text())["metadata"].get("topic_rows", {})
+
+
 def test_a_mixture_at_another_level_shares_the_recipes_selection() -> None:
     add_images("0", {"people": 6, "food": 2, "cars": 2}, side=128)
     add_images("small", {"food": 4, "cars": 4})
@@ -163,7 +184,7 @@ def test_documents_of_version_0_1_only_change_their_task_if_it_is_skewed(balance
         assert packed_ids() == before
         return
     assert warning in command("pack", "pool.yaml", status=2)
-    command("pack", "pool.yaml", "pack.outdated=rebuild")
+    command("pack", "pool.yaml", "pack.mode=rebuild")
     assert packed_ids() == current_ids() != before
     assert "warning" not in command("pack", "pool.yaml")
 
