@@ -491,6 +491,13 @@ CAPTIONS = make_schema(
     column("latency_s", pa.float32(), "s", "The duration of the original request."),
     column("checks", pa.list_(pa.string()), "", "The checks that the caption fails."),
     column(
+        "unchecked",
+        pa.string(),
+        "",
+        "Why a generated text is kept although no check could compare it with its image: "
+        "`language`, or `ocr` if the OCR cannot read a transcribed page. Otherwise null.",
+    ),
+    column(
         "variants",
         pa.list_(CAPTION_VARIANT),
         "",

@@ -95,7 +95,7 @@ transitions:
     model: Qwen/Qwen3-VL-8B-Instruct
     caption_prompt: describe_clip.txt
   pool: {unit_rows: 16}
-  rules: [{name: bad_text, keep: "len(checks) = 0"}]           # Rejects loops, refusals and markup.
+  rules: [{name: bad_text, keep: "len(checks) = 0"}]           # Rejects clips with a bad caption.
 documents: {level: 512}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {operator: {rate: 0.6}}  # Self-correction adds noise to this fraction of the codes.

@@ -32,8 +32,12 @@ texts:
 chats: {hold_out: 0.02, tokenize.operator.vocabulary: *language_model}
 clips:
   hold_out: 0.15
-  # Between two frames, SmolVLM only repeats its prompt, which the checks reject.
-  transitions.operator: {engine: given}
+  # SmolVLM only repeats the built-in prompt, which asks for the change between two frames.
+  transitions.operator:
+    engine: transformers
+    model: HuggingFaceTB/SmolVLM-256M-Instruct
+    prompt: Describe the second image in one short sentence.
+    max_tokens: 48
   decide.rules.small.keep: least(width, height) >= 256
   # The best 30% of seven clips are two pans, whose frames show no change. So no clip is ranked out.
   decide.rules.clarity.top: 1.0

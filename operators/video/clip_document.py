@@ -24,7 +24,7 @@ class ClipDocument:
     """Write one document per clip with the task ``interleaved`` (paper, 5.4).
 
     The segments are the caption (if any), then image, transition, image, …, image, in time order.
-    Images are targets, and all segments have loss. Transitions are left out if there are none.
+    Images are targets, and all segments have loss. Missing transitions are left out.
     `frame_selection` has already cropped the frames.
 
     A row fails with type ``no_text`` if a transition is empty, and with ``too_few_frames`` if no
@@ -61,7 +61,7 @@ def _segments(clip: Mapping[str, Any], frames: Sequence[KeptFrame] | None) -> li
     transitions = [transition["text"] for transition in clip["transitions"] or ()]
     assert len(transitions) in (0, len(frames) - 1), "each transition is between two frames"
     for number, text in enumerate(transitions, start=1):
-        if not text:
+        if text == "":
             raise DecodeError("no_text", f"transition {number} of {len(transitions)} is empty")
 
     segments = [_text_segment(clip["text"])] if clip["text"] else []

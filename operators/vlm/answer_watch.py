@@ -11,11 +11,13 @@ from textwrap import shorten
 from typing import NamedTuple
 
 from nextscale.infra.errors import UnusableAnswersError
+from nextscale.operators.vlm.endpoint import is_refusal
 
 # A block has a tenth of the questions so far, within these limits. A long run thus tolerates a
 # series of similar images that the model refuses.
 MIN_BLOCK = 50
 MAX_BLOCK = 2000
+MIN_USABLE = 20  # After this many usable answers, refusals are the fault of their images.
 NUM_EXAMPLES = 3
 _EXAMPLE_CHARACTERS = 100
 
@@ -28,6 +30,8 @@ _FIXES = {
     "truncated": f"raise `max_tokens`, ask for a shorter text, or {NO_REASONING}",
     "empty": f"if the model reasons, raise `max_tokens`, or {NO_REASONING}",
     "mismatch": _SEES_IMAGES,
+    "no_content": _SEES_IMAGES,
+    "unread": "raise `short_side`, or use a model that reads better",
     "talk": _SEES_IMAGES,
     "refusal": _SEES_IMAGES,
     "repeated": "restart the server, or add `extra_body: {repetition_penalty: 1.1}`",
@@ -66,6 +70,7 @@ class AnswerWatch:
 
     max_unusable: float  # The largest fraction of a block that may be unusable.
     num_asked: int = 0
+    num_usable: int = 0  # This includes the answers of earlier runs.
     block: Block = field(default_factory=lambda: Block(MIN_BLOCK))
 
     def add_question(self) -> Block:
@@ -76,8 +81,16 @@ class AnswerWatch:
         self.block.num_asked += 1
         return self.block
 
+    def add_usable(self, count: int = 1) -> None:
+        """Count answers that pass their checks."""
+        self.num_usable += count
+
     def add_unusable(self, block: Block, answer: Unusable) -> None:
         """Count an unusable answer. Raises UnusableAnswersError if its block has too many."""
+        # A source may have a whole shard of images that a working model refuses.
+        is_refused = "refusal" in answer.checks or any(map(is_refusal, answer.checks))
+        if is_refused and self.num_usable >= MIN_USABLE:
+            return
         block.unusable.append(answer)
         if len(block.unusable) <= self.max_unusable * block.size:
             return
@@ -89,5 +102,6 @@ class AnswerWatch:
         raise UnusableAnswersError(
             f"the run has stopped, because {len(block.unusable):,} of {block.size:,} answers in a "
             f"row are unusable. {count:,} fail with `{check}`, such as {', '.join(examples)}: "
-            f"{suggest_fix(check)}. Then run the command again"
+            f"{suggest_fix(check)}. Then run the command again. If these samples are at fault, set "
+            "`max_unusable: 1`"
         )

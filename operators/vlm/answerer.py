@@ -2,16 +2,17 @@
 
 import threading
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import UnusableAnswersError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.infra.tables.answer_store import Row
-from nextscale.operators.vlm.answer_watch import MAX_BLOCK
+from nextscale.operators.vlm.answer_watch import MAX_BLOCK, MIN_USABLE
 from nextscale.operators.vlm.asker import Asker, Reply
 from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import (
@@ -19,6 +20,7 @@ from nextscale.operators.vlm.stored_answers import (
     Answer,
     AnswerKey,
     StoredAnswers,
+    count_discarded,
     select_answers,
     without_discarded,
 )
@@ -65,6 +67,12 @@ def _add_former_answers(
         hashes = (*question.key.content_hashes, *row["content_hashes"])
         new_key = question.key._replace(max_tokens=limit, content_hashes=hashes)
         histories[question.key].append(stored.add(new_key, Answer.from_row(row), sample_id))
+
+
+def for_next_attempt(item: Asked, history: Iterable[Row]) -> Asked:
+    """Return a question that can get another answer than those that retries have discarded."""
+    question = replace(item.question, attempt=count_discarded(history))
+    return item._replace(question=question)
 
 
 def decode_images(question: Question) -> Answer | None:
@@ -119,6 +127,9 @@ class Answerer:
                 answer = answers.get(key) or decode_images(item.question)
                 if answer:
                     futures[key].set_result(answer)
+                    self._count_stored(item.question, answer)
+                elif item.sample_id in retried_ids:
+                    new.append(for_next_attempt(item, histories.get(key, ())))
                 else:
                     new.append(item)
             self._open |= {question.key: futures[question.key] for question, _ in new}
@@ -190,6 +201,12 @@ class Answerer:
                 future.set_exception(error)
 
         self._start().submit(item.question, receive, is_hard=is_hard).add_done_callback(finish)
+
+    def _count_stored(self, question: Question, answer: Answer) -> None:
+        """Let the first usable answers of earlier runs show that the operator's settings work."""
+        watch = self._operator.watch
+        if watch.num_usable < MIN_USABLE and not answer.error and not question.check(answer):
+            watch.add_usable()
 
     def _save_if_due(self) -> None:
         if self._stored:

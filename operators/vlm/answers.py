@@ -12,10 +12,10 @@ from nextscale.infra.errors import ConfigError, UnusableAnswersError
 from nextscale.infra.schema import ANSWERS_COLUMN, CAPTION_VARIANT, CORRECTED, OVERRIDE
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.vlm.answer_watch import Unusable
-from nextscale.operators.vlm.answerer import Asked, decode_images, find_histories
+from nextscale.operators.vlm.answerer import Asked, decode_images, find_histories, for_next_attempt
 from nextscale.operators.vlm.asker import Asker, Reply
 from nextscale.operators.vlm.caption_style import GIVEN, FilledStyle
-from nextscale.operators.vlm.cleaning import clean_answer, clean_description
+from nextscale.operators.vlm.ocr_agreement import can_compare
 from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import (
     Answer,
@@ -24,6 +24,8 @@ from nextscale.operators.vlm.stored_answers import (
     select_answers,
 )
 from nextscale.operators.vlm.text_match import check_text_encoder
+
+_MAX_EXCUSE_CHARACTERS = 400
 
 Failure = dict[str, str]
 """A row error with the fields stage, type and message."""
@@ -127,10 +129,12 @@ def _find_or_ask(parameters: RequestParameters, asked: Sequence[Asked]) -> dict[
             "`engine: vllm` only works in a recipe's tables and on a Ray dataset: run "
             "`vllm serve`, and use the engine openai"
         )
-    answers = select_answers(find_histories(stored, asked)) if stored else {}
+    histories = find_histories(stored, asked) if stored else {}
+    answers = select_answers(histories)
     may_ask = parameters.sends_requests or parameters.runs_model
     questions = {}
-    for question, _ in asked:
+    for item in asked:
+        question = for_next_attempt(item, histories.get(item.question.key, ())).question
         if may_ask and question.key not in answers:
             error = decode_images(question)
             if error:
@@ -193,6 +197,8 @@ def _ask_local_model(
         block = parameters.watch.add_question()
         if reply.failed_checks:
             parameters.watch.add_unusable(block, Unusable(reply.failed_checks, answer.text))
+        else:
+            parameters.watch.add_usable()
 
 
 def corrected_captions(batch: pa.Table) -> list[dict[str, Any] | None]:
@@ -204,6 +210,16 @@ def corrected_captions(batch: pa.Table) -> list[dict[str, Any] | None]:
         return [None] * len(batch)
     columns = {"style": GIVEN, "engine": OVERRIDE, "checks": []}
     return [{"text": text, **columns} if text else None for text in batch[CORRECTED].to_pylist()]
+
+
+def needs_encoder(filled: FilledStyle, variant: Mapping[str, Any]) -> bool:
+    """Return whether an encoder can add to the checks of a result of `to_variant`."""
+    if variant["checks"] != []:
+        return False
+    if not filled.style.is_transcription:
+        return True
+    # An encoder cannot read a page. It can only find a short answer about the request.
+    return "unchecked" in variant and len(variant["text"]) < _MAX_EXCUSE_CHARACTERS
 
 
 def to_variant(
@@ -225,8 +241,9 @@ def to_variant(
     if not isinstance(answer, Answer):
         return variant | {"error": answer}
 
-    # Given captions may also have been written by a model.
-    text = clean_answer(answer.text) if filled.style.is_given else clean_description(answer.text)
+    text = filled.style.clean(answer.text)
+    if filled.style.is_transcription and not can_compare(text, filled.ocr_text):
+        variant["unchecked"] = "ocr"
     return variant | {
         "text": text,
         "model": answer.model,

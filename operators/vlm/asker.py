@@ -11,13 +11,18 @@ from typing import Any, NamedTuple, Self
 
 from nextscale.infra.errors import UnusableAnswersError
 from nextscale.operators.vlm.answer_watch import Block, Unusable
-from nextscale.operators.vlm.chat_completions import chat_request, probe_request
+from nextscale.operators.vlm.chat_completions import chat_request
 from nextscale.operators.vlm.cleaning import clean_description
 from nextscale.operators.vlm.client import Client
 from nextscale.operators.vlm.endpoint import EndpointError
 from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import Answer
-from nextscale.operators.vlm.text_match import MISMATCH, encode_images, measure_matches
+from nextscale.operators.vlm.text_match import (
+    MISMATCH,
+    encode_images,
+    knows_language,
+    measure_matches,
+)
 from nextscale.operators.vlm.trial import draw_image, try_servers
 from nextscale.operators.vlm.vllm_server import run_vllm
 
@@ -59,7 +64,7 @@ class Asker:
                 operator = replace(operator, base_url=url, api_key_env=None)
                 try_servers(operator)
             [example, *_] = operator.example_questions(draw_image(0))
-            self.client = stack.enter_context(Client(operator, probe_request(example)))
+            self.client = stack.enter_context(Client(operator, chat_request(example)))
             self._stack = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -90,10 +95,13 @@ class Asker:
                 self.counts["answer_tokens"] += result.num_tokens or 0
                 self.counts["prompt_tokens"] += result.num_prompt_tokens or 0
             on_reply(reply)
-            if reply.failed_checks and not is_hard:
+            if not reply.failed_checks:
+                watch.add_usable()
+            elif not is_hard:
                 watch.add_unusable(block, Unusable(reply.failed_checks, reply.answer.text))
 
         request = chat_request(question)  # Several threads may encode their images at once.
+        request = replace(request, is_usable=lambda answer: not check(answer))
         if is_hard:
             return self.client.submit(request, receive)
         with self._lock:
@@ -129,5 +137,9 @@ class Asker:
 
         block = Block(PILOT_ANSWERS)
         for (question, text), match in zip(answered, matches, strict=True):
-            if question.min_match is not None and match < question.min_match:
+            if (
+                question.min_match is not None
+                and match < question.min_match
+                and knows_language(encoder, text)
+            ):
                 self._operator.watch.add_unusable(block, Unusable([MISMATCH], text))

@@ -26,6 +26,7 @@ from nextscale.operators.vlm.answers import (
     answer_questions,
     corrected_captions,
     failure,
+    needs_encoder,
     prepare_models,
     to_variant,
 )
@@ -40,8 +41,8 @@ from nextscale.operators.vlm.caption_style import (
 )
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.operators.vlm.request import Question, RequestParameters
-from nextscale.operators.vlm.shown import Shown, show_column, show_file
-from nextscale.operators.vlm.text_match import MISMATCH, match_tokenized, tokenize_answers
+from nextscale.operators.vlm.shown import Shown, enlarge, show_column, show_file
+from nextscale.operators.vlm.text_match import judge_text, score_tokenized, tokenize_answers
 
 _GIVEN_STYLE = Style(name=GIVEN)
 _NO_CAPTION = {"engine": "none", "checks": []}
@@ -69,8 +70,9 @@ class Caption(RequestParameters):
     ``text`` is the first that passes its checks, or else the first. ``engine`` states where it
     comes from: `given`, the engine of a model, or `none` for an image that is kept without one.
 
-    A generated caption is compared with its image by ``caption_encoder``. If it fails a check and
-    the given caption passes them all, ``text`` is the given one, and ``variants`` has both.
+    A generated caption is compared with its image by ``caption_encoder``, and a transcription with
+    ``ocr_text``. If it fails a check and the given caption passes them all, ``text`` is the given
+    one, and ``variants`` has both.
 
     Row errors have the stage ``caption``. Their type is no_caption, missing_variable (a variable of
     the prompt has no value), no_image, not_answered, or the type of an `EndpointError`.
@@ -80,7 +82,7 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 9
+    version: ClassVar[int] = 10
     not_in_output: ClassVar[tuple[str, ...]] = (
         *RequestParameters.not_in_output,
         "probe",
@@ -182,7 +184,7 @@ class Caption(RequestParameters):
             for filled, question in plan:
                 answer = answers[question.key] if question else None
                 variants.append(to_variant(filled, answer, self.language))
-                if question:
+                if question and needs_encoder(filled, variants[-1]):
                     generated.append(variants[-1])
             drafts[row] = _Draft(None, variants, self._tokenize_usable(generated))
         return drafts
@@ -222,7 +224,10 @@ class Caption(RequestParameters):
 
     def example_questions(self, image: Pixels) -> list[Question]:
         styles = [style for style in self.all_styles if not style.is_given]
-        return [self.request_text(style.fill_example(), (image,)) for style in styles]
+        return [
+            self.request_text(style.fill_example(), (enlarge(image, self.side_of(style)),))
+            for style in styles
+        ]
 
     def _tokenize_usable(self, variants: Sequence[Variant]) -> _Tokenized:
         """Return the captions that are to be compared with their image, with their token ids."""
@@ -233,16 +238,16 @@ class Caption(RequestParameters):
         return list(zip(usable, ids, strict=True))
 
     def _compare_with_images(self, batch: pa.Table, by_row: Sequence[_Tokenized]) -> None:
-        """Add the check `mismatch` to the captions that do not fit the image of their row."""
+        """Add the result of `judge_text` to each caption, for the image of its row."""
         if self.encoder is None or self.min_match is None:
             return
         features = features_of(batch, self.encoder)
         captions = [(row, *caption) for row, some in enumerate(by_row) for caption in some]
         images = [np.asarray(features[row]) for row, _, _ in captions]
-        matches = match_tokenized(self.encoder, [ids for _, _, ids in captions], images)
-        for (_, variant, _), match in zip(captions, matches, strict=True):
-            if match < self.min_match:
-                variant["checks"] = [MISMATCH]
+        scores = score_tokenized(self.encoder, [ids for _, _, ids in captions], images)
+        for (_, variant, _), score in zip(captions, scores, strict=True):
+            min_match = None if "unchecked" in variant else self.min_match
+            variant |= judge_text(self.encoder, variant["text"], score, min_match)
 
     def _fall_back_to_given(
         self, batch: pa.Table, variants_by_row: dict[int, list[Variant]]
@@ -275,7 +280,10 @@ class Caption(RequestParameters):
         """
         plans: dict[int, Plan] = {}
         rows = self._read_values(batch)
-        images = [None] * len(batch) if self.engine == "given" else self._show(batch, errors)
+        # Showing an image is lazy, so each size is only decoded if one of its styles is asked.
+        sides = {self.side_of(style) for style in self.all_styles if not style.is_given}
+        images_by_side = {side: self._show(batch, errors, side) for side in sides}
+        images = next(iter(images_by_side.values()), [None] * len(batch))
         corrected = corrected_captions(batch)
 
         for row, values in enumerate(rows):
@@ -312,19 +320,25 @@ class Caption(RequestParameters):
                 for filled in filled_styles:
                     question = None
                     if not filled.style.is_given:
-                        question = self.request_text(filled, image)
+                        shown = images_by_side[self.side_of(filled.style)][row]
+                        assert shown is not None
+                        question = self.request_text(filled, shown)
                     plans[row].append((filled, question))
         return plans
 
-    def _show(self, batch: pa.Table, errors: list[Failure | None]) -> list[Shown | None]:
+    def _show(
+        self, batch: pa.Table, errors: list[Failure | None], short_side: int
+    ) -> list[Shown | None]:
         """Return the image of each row. A damaged file may get an entry in ``errors`` instead."""
         probe = self.probe
         if probe is None:
-            return show_column(batch, "image")
+            return show_column(batch, "image", short_side)
         has_crops = SHOWN_PART in batch.column_names
         crops = batch[SHOWN_PART].to_pylist() if has_crops else [None] * len(batch)
         files = zip(batch["bytes"].fill_null(b"").to_pylist(), crops, strict=True)
-        return compute_rows(errors, "probe", files, lambda file: show_file(file[0], probe, file[1]))
+        return compute_rows(
+            errors, "probe", files, lambda file: show_file(file[0], probe, file[1], short_side)
+        )
 
     def _fill_routed_styles(self, values: dict[str, Any]) -> list[FilledStyle]:
         """Return the style whose `when` a row meets, or else the styles without a condition.

@@ -1,12 +1,12 @@
 """Fast checks of a caption. A failed check does not reject the sample; a rule can.
 
-empty       white space only; no other check but `truncated` runs
+empty       white space only; no other check but `truncated` and `refusal` runs
 too_short   fewer characters than the style allows (default 12); Chinese, Japanese and Korean
             characters count twice
 too_long    more characters than the style allows (default 4,000)
 truncated   the answer was cut at ``max_tokens``
 refusal     starts like a model that refuses to answer, in one of nine languages, or says that
-            it has got no image
+            it has got no image, or a content filter has stopped it
 talk        addresses the user where `cleaning` cannot remove it
 repeated    fewer than half of the word triples are distinct (from 12 words on), or one
             character is repeated 20 times, or the engine has stopped a loop
@@ -20,10 +20,13 @@ paraphrase  takes at least 85% of its content words, and at least three, from th
 language    py3langid is at least 80% sure that it is not in the expected language
 value_cut   a value in the prompt was too long (set by `caption_style`)
 mismatch    does not fit its images (see `text_match`)
+no_content  is about the request instead of the images (see `text_match`)
+unread      is a transcription that lacks the words which the OCR has found (see `ocr_agreement`)
 
 A given caption may be a trigger word, a list of tags or the text of a sign. By default, it is only
 `too_short` without any letter or digit. It is only a `refusal` if it declines a task, and `markup`
-if it has HTML elements or control characters.
+if it has HTML elements or control characters. A verbatim answer may have Markdown, repeat itself
+more, and address a reader.
 """
 
 import re
@@ -32,11 +35,13 @@ from functools import lru_cache
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.text.language import load_identifier
-from nextscale.operators.vlm.cleaning import find_talk
+from nextscale.operators.vlm.cleaning import find_talk, offers_more
 
 MIN_CHARACTERS = 12
 MAX_CHARACTERS = 4_000
 MIN_WORDS_FOR_REPEATS = 12
+_MIN_DISTINCT = 0.5  # This fraction of a text's word triples must be distinct.
+_MIN_DISTINCT_IN_PAGE = 0.2  # Tables and forms repeat more.
 ECHO_WORDS = 8
 MIN_PARAPHRASE_WORDS = 3
 MIN_PARAPHRASE_FRACTION = 0.85
@@ -97,6 +102,7 @@ def failed_checks(
     finish_reason: str | None = None,
     *,
     is_given: bool = False,
+    is_verbatim: bool = False,
     min_characters: int | None = None,
     max_characters: int = MAX_CHARACTERS,
     prompt: str = "",
@@ -108,6 +114,7 @@ def failed_checks(
         text: The caption.
         finish_reason: Why the model stopped. "length" and "loop" each fail a check.
         is_given: Whether the caption came with the sample, which makes some checks more lenient.
+        is_verbatim: Whether the text may quote a page, with its tables, rules and questions.
         min_characters: The minimum length. Default: 12, or one letter or digit for a given caption.
         max_characters: The maximum length.
         prompt: The prompt without its variables, to detect answers that only repeat it.
@@ -115,7 +122,8 @@ def failed_checks(
     """
     text = text.strip()
     if not text:
-        return ["truncated", "empty"] if finish_reason == "length" else ["empty"]
+        causes = {"length": ["truncated"], "content_filter": ["refusal"]}
+        return [*causes.get(finish_reason or "", []), "empty"]
 
     if min_characters is not None:
         is_short = _is_shorter(text, min_characters)
@@ -123,21 +131,27 @@ def failed_checks(
         is_short = not any(character.isalnum() for character in text)
     else:
         is_short = _is_shorter(text, MIN_CHARACTERS)
-    is_refusal = (
+    refusal = (
         _GIVEN_REFUSAL.match(text) if is_given else _REFUSAL.match(text) or _NO_IMAGE.search(text)
     )
-    markup_pattern = _GIVEN_MARKUP if is_given else _MARKUP
+    is_refusal = bool(refusal) or finish_reason == "content_filter"
+    if is_verbatim:
+        has_markup = re.search(_CONTROL, text) is not None
+        is_repeated = _is_repeated(" ".join(re.findall(r"[^\W_]+", text)), _MIN_DISTINCT_IN_PAGE)
+        has_talk = offers_more(text)
+    else:
+        has_markup = (_GIVEN_MARKUP if is_given else _MARKUP).search(text) is not None
+        is_repeated = _is_repeated(text, _MIN_DISTINCT)
+        has_talk = not is_given and find_talk(text[:_MAX_COMPARED_CHARACTERS]) is not None
 
     results = {
         "too_short": is_short,
         "too_long": len(text) > max_characters,
-        "truncated": finish_reason in ("length", "content_filter"),
-        "refusal": bool(is_refusal),
-        "talk": not is_given
-        and not is_refusal
-        and find_talk(text[:_MAX_COMPARED_CHARACTERS]) is not None,
-        "repeated": finish_reason == "loop" or _is_repeated(text),
-        "markup": markup_pattern.search(text) is not None,
+        "truncated": finish_reason == "length",
+        "refusal": is_refusal,
+        "talk": has_talk and not is_refusal,
+        "repeated": finish_reason == "loop" or is_repeated,
+        "markup": has_markup,
         "file_name": _FILE_NAME.fullmatch(text) is not None,
         "encoded": _ENCODED.match(text) is not None,
         "structured": is_given
@@ -164,7 +178,7 @@ def _is_shorter(text: str, length: int) -> bool:
     return len(start) + num_wide < length
 
 
-def _is_repeated(text: str) -> bool:
+def _is_repeated(text: str, min_distinct: float) -> bool:
     """Return whether a text has 20 equal characters in a row, or mostly repeated word triples."""
     words = text.lower().split()
     if _RUN.search(text):
@@ -172,7 +186,7 @@ def _is_repeated(text: str) -> bool:
     if len(words) < MIN_WORDS_FOR_REPEATS:
         return False
     triples = list(zip(words, words[1:], words[2:], strict=False))
-    return 2 * len(set(triples)) < len(triples)
+    return len(set(triples)) < min_distinct * len(triples)
 
 
 @lru_cache(maxsize=32)

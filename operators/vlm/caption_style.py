@@ -17,7 +17,10 @@ from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import CHOICES
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, failed_checks
+from nextscale.operators.vlm.cleaning import clean_answer, clean_description, clean_verbatim
+from nextscale.operators.vlm.ocr_agreement import UNREAD, disagrees_with_ocr, reliable_ocr_text
 from nextscale.operators.vlm.prompt import (
+    PROMPTS,
     columns_of,
     fill,
     read_prompt,
@@ -43,6 +46,14 @@ class Style:
     # for the style `given`.
     min_characters: int | None = None
     max_characters: int = MAX_CHARACTERS  # Captions with more characters fail the check `too_long`.
+    # Whether the answer quotes the text in the image. It is then compared with `ocr_text` instead
+    # of the image. Default: only for the prompt text_rich.txt.
+    transcription: bool | None = None
+    # Whether the answer keeps its Markdown, lists and sentences that address a reader. Default:
+    # only for a transcription.
+    verbatim: bool | None = None
+    # Maximum short side of the image in the request, in pixels. Default: that of the operator.
+    short_side: int | None = None
 
     def __post_init__(self) -> None:
         # The style `given` uses the source's own caption instead of asking a model.
@@ -51,7 +62,7 @@ class Style:
         if not self.is_given:
             object.__setattr__(self, "prompt", read_prompt(self.prompt))
         check_positive(self, "weight")
-        check_range(self, ("max_tokens",), 1)
+        check_range(self, ("max_tokens", "short_side"), 1)
         check_range(self, ("min_characters",), 0, self.max_characters)
 
     @property
@@ -59,13 +70,37 @@ class Style:
         return self.name == GIVEN
 
     @property
+    def is_transcription(self) -> bool:
+        if self.transcription is None:
+            return self.prompt == _read_transcription_prompt()
+        return self.transcription
+
+    @property
+    def is_verbatim(self) -> bool:
+        return self.is_transcription if self.verbatim is None else self.verbatim
+
+    def clean(self, answer: str) -> str:
+        """Return the text of an answer as documents get it."""
+        if self.is_given:  # Given captions may also have been written by a model.
+            return clean_answer(answer)
+        return clean_verbatim(answer) if self.is_verbatim else clean_description(answer)
+
+    @property
     def reads(self) -> tuple[str, ...]:
         """Columns with the values that this style needs."""
-        return ("caption",) if self.is_given else columns_of(self.prompt)
+        if self.is_given:
+            return ("caption",)
+        ocr_columns = ("ocr_text", "ocr_score") if self.is_transcription else ()
+        return (*columns_of(self.prompt), *ocr_columns)
 
     def fill_example(self) -> "FilledStyle":
         """Return the style without the values of any sample, for the trial of a server."""
         return FilledStyle(self, without_variables(self.prompt))
+
+
+@cache
+def _read_transcription_prompt() -> str:
+    return read_prompt(str(PROMPTS / "text_rich.txt"))
 
 
 def check_styles(styles: Sequence[Style], per_image: int) -> None:
@@ -88,6 +123,7 @@ class FilledStyle(NamedTuple):
     text: str  # The filled prompt, or the caption itself for the style `given`.
     is_cut: bool = False  # Whether a value in the prompt had to be truncated.
     weight: float = 1.0  # How often this caption is used, relative to the image's other captions.
+    ocr_text: str | None = None  # For a transcription, this is the text that the OCR is sure of.
 
     def failed_checks(
         self, text: str, finish_reason: str | None, language: str | None
@@ -103,11 +139,14 @@ class FilledStyle(NamedTuple):
             text,
             finish_reason,
             is_given=self.style.is_given,
+            is_verbatim=self.style.is_verbatim,
             min_characters=self.style.min_characters,
             max_characters=self.style.max_characters,
             prompt=without_variables(self.style.prompt),
             language=language,
         )
+        if not names and disagrees_with_ocr(text, self.ocr_text):
+            names = [UNREAD]
         # `is_cut` means that one of the sample's values was truncated in the prompt.
         return [*names, "value_cut"] if self.is_cut else names
 
@@ -158,7 +197,8 @@ def fill_styles(
                 for choice in choices
             ]
         else:
-            filled_styles.append(FilledStyle(style, filled.text, filled.is_cut))
+            ocr_text = reliable_ocr_text(row) if style.is_transcription else None
+            filled_styles.append(FilledStyle(style, filled.text, filled.is_cut, ocr_text=ocr_text))
 
     if not filled_styles:
         type_ = "no_caption" if missing == {"{caption}"} else "missing_variable"

@@ -22,11 +22,6 @@ def chat_request(question: Question) -> Request[Answer]:
     return Request("/chat/completions", question.body(), read)
 
 
-def probe_request(question: Question) -> Request[Answer]:
-    """Return a request with a question's images and settings, for an answer of one token."""
-    return Request("/chat/completions", question.body() | {"max_tokens": 1}, read_completion)
-
-
 def list_models(endpoint: Endpoint) -> list[str] | EndpointError:
     """Return the names of an endpoint's models, or the error of a single attempt."""
 
@@ -40,14 +35,20 @@ def list_models(endpoint: Endpoint) -> list[str] | EndpointError:
 
 
 def read_completion(body: Any, latency_s: float, *, with_probabilities: bool = False) -> Answer:
-    """Extract the answer from a chat completion's JSON. Raises ValueError if it is malformed."""
+    """Extract the answer from a chat completion's JSON.
+
+    Raises:
+        ValueError: The JSON is not a chat completion.
+        EndpointError: The server has broken off its answer, so another attempt may succeed.
+    """
     try:
         choice = body["choices"][0]
-        text = choice["message"]["content"] or ""
+        message = choice["message"]
+        text = _join_parts(message.get("content")) or message.get("refusal") or ""
         # JSON may contain lone surrogates, which a UTF-8 column cannot store.
         text = text.encode("utf-8", "replace").decode("utf-8")
         usage = body.get("usage") or {}
-        finish_reason = choice.get("finish_reason")
+        finish_reason = "content_filter" if message.get("refusal") else choice.get("finish_reason")
         answer = Answer(
             text=text,
             num_tokens=_valid_count(usage.get("completion_tokens")),
@@ -58,9 +59,18 @@ def read_completion(body: Any, latency_s: float, *, with_probabilities: bool = F
         )
     except (LookupError, TypeError, AttributeError):
         raise ValueError("not a chat completion") from None
-    if answer.finish_reason in ("abort", "error"):  # vLLM ends its open requests like this.
-        raise ValueError("the server has broken off its answer")
+    if answer.finish_reason == "error":  # vLLM ends its open requests like this.
+        raise EndpointError(
+            "disconnected", f"the server has broken off its answer ({finish_reason})"
+        )
     return replace(answer, text=json.dumps(_probabilities(body))) if with_probabilities else answer
+
+
+def _join_parts(content: Any) -> Any:
+    """Return a message's content, which some servers send as a list with parts of reasoning."""
+    if not isinstance(content, list):
+        return content
+    return "".join(part["text"] for part in content if part["type"] == "text")
 
 
 def _valid_count(value: Any) -> int | None:

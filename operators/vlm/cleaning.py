@@ -53,6 +53,14 @@ _TALK = re.compile(
     r"|I['’](d|ll) (be )?(happy|glad))",
     re.IGNORECASE,
 )
+_ABOUT_TRANSCRIPTION = re.compile(
+    r"transcri|translat|extract|format|summar|the (image|picture|text|table)", re.IGNORECASE
+)
+_ANNOUNCEMENT = re.compile(
+    r"\A((sure|okay|certainly|of course)[,.!]\s+)?(here(['’]s| is)|below is) (the|an?|my) "
+    r"(\w+ ){0,2}(transcription|description|text)\b[^\n.:]{0,80}[.:]\s+",
+    re.IGNORECASE,
+)
 _MAX_CLOSING_CHARACTERS = 400
 _ENCLOSED = re.compile(r"[\"“]([^\"“”]+\.)[\"”]")
 
@@ -95,6 +103,19 @@ def clean_description(text: str) -> str:
     if enclosed := _ENCLOSED.fullmatch(content):
         content = enclosed[1]
     return content or text
+
+
+def clean_verbatim(text: str) -> str:
+    """Return an answer that may quote any text. It only loses a line that announces it."""
+    text = clean_answer(text)
+    return _ANNOUNCEMENT.sub("", text) or text
+
+
+def offers_more(text: str) -> bool:
+    """Return whether a verbatim answer ends by talking about itself, which a page would not do."""
+    _, _, last_paragraph = text.rpartition("\n\n")
+    start = find_talk(last_paragraph)
+    return start is not None and _ABOUT_TRANSCRIPTION.search(last_paragraph, start) is not None
 
 
 def find_talk(text: str) -> int | None:

@@ -1,8 +1,11 @@
 """Send many requests to servers with OpenAI's API, and wait for the servers during outages.
 
 An error does not show whether the request or the server is at fault. After an error, the client
-therefore sends a *probe*, which is a small request that a working server answers. If the probe
+therefore sends a *probe*, which is a request that has passed the trial. If the probe
 fails too, the server is down: it gets only probes until it is back, and the request is sent again.
+
+A server may also answer probes, and still spoil all requests. If there are others, it is then a
+*suspect*: it gets few requests, and these are sent to another server unless they succeed.
 
 The package `openai` is not used, because it retries each request on its own, and needs several
 times the CPU time of aiohttp.
@@ -24,7 +27,13 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from nextscale.infra.errors import ServerUnavailableError
 from nextscale.operators.vlm.concurrency import AdaptiveLimit
-from nextscale.operators.vlm.endpoint import Endpoint, EndpointError, find_proxy, is_transient
+from nextscale.operators.vlm.endpoint import (
+    Endpoint,
+    EndpointError,
+    find_error_status,
+    find_proxy,
+    is_transient,
+)
 
 if TYPE_CHECKING:  # Importing aiohttp takes 0.2 seconds, and few recipes need it.
     import aiohttp
@@ -42,6 +51,10 @@ NOTICE_S = 3.0  # A server that fails for this long is reported.
 MAX_OUTAGES = 8
 # After this many refusals, a request may be too large for a quota, which a probe then shows.
 MAX_REFUSALS = 12
+MAX_BAD_IN_A_ROW = (
+    6  # After this many bad results, a server is a suspect until it gives a good one.
+)
+SUSPECT_INTERVAL = 50  # A suspect gets one of this many requests.
 KEEP_ALIVE_S = 4.0  # vLLM and llama.cpp close idle connections after 5 seconds.
 HOW_TO_CONTINUE = ", and run the same command again to continue"
 _MAX_EXCERPT_CHARACTERS = 300
@@ -60,6 +73,7 @@ class Request(Generic[T]):
     # Converts the response's JSON and its latency in seconds. Raises ValueError if it is unusable.
     read: Callable[[Any, float], T]
     images: tuple[bytes, ...] = ()  # PNG files to upload. With these, the body is sent as a form.
+    is_usable: Callable[[T], bool] = lambda _: True  # This only matters with several servers.
 
 
 @dataclass
@@ -71,8 +85,12 @@ class _Server:
     proxy: str | None
     num_open: int = 0
     is_up: bool = True
+    is_starved: bool = False  # Whether it had less than half of its limit at its last response.
     probed_s: float = -math.inf  # When the last probe was sent.
     probe_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    num_bad: int = 0  # The errors and unusable answers since its last usable one.
+    num_passed_over: int = 0  # The requests that others have got since its last one.
+    complaint: str = ""  # This is only set once it was reported as a suspect.
     # The following fields describe the failures since the last answer.
     num_failures: int = 0
     failing_since_s: float = math.inf
@@ -84,7 +102,7 @@ class Client:
 
     Args:
         endpoint: The addresses, the key and the limits.
-        probe: A cheap request of the same kind as the others, which a working server answers.
+        probe: A request with the same fields as the others, which a working server answers.
 
     Raises:
         ConfigError: The API key is missing.
@@ -132,9 +150,15 @@ class Client:
         return sum(server.num_open for server in self._servers)
 
     @property
+    def has_idle_server(self) -> bool:
+        """Whether a server that has answered could take more requests than it gets."""
+        return any(server.is_starved for server in self._servers)
+
+    @property
     def outage(self) -> str:
-        """A description of a server for which the client waits, or "" if all servers answer."""
-        return next((server.problem for server in self._servers if server.problem), "")
+        """A description of a server that is down or broken, or "" if all servers work."""
+        problems = (server.problem or server.complaint for server in self._servers)
+        return next(filter(None, problems), "")
 
     def submit(
         self, request: Request[T], on_result: Callable[[T | EndpointError], None] = lambda _: None
@@ -216,16 +240,25 @@ class Client:
         num_faults = 0
         num_outages = 0
         num_refusals = 0
+        was_sent_again = False
         while True:
             result = await self._send_in_slot(server, request)
             if not isinstance(result, EndpointError):
-                return result
+                if not self._judge(server, request, result) or was_sent_again:
+                    return result
+                was_sent_again = True
+                self.num_retries += 1
+                server = await self._take_slot(num_outages, is_first=False)
+                continue
             num_refusals += result.is_busy
             may_be_at_fault = not result.is_busy or num_refusals > MAX_REFUSALS
             if may_be_at_fault and await self._is_working(server):
                 num_faults += 1
-                if not is_transient(result.type) or num_faults > self._endpoint.max_retries:
-                    return result
+                is_final = not is_transient(result.type) or num_faults > self._endpoint.max_retries
+                if self._judge(server, request, result) and not was_sent_again:
+                    was_sent_again = True
+                elif is_final:
+                    return self._with_address(server, result)
                 await asyncio.sleep(_choose_delay_s(num_faults, result))
             elif not result.is_busy and result.type != "connection":
                 num_outages += 1
@@ -233,16 +266,52 @@ class Client:
                     message = f"the server has failed {num_outages} times during this request"
                     return EndpointError(result.type, f"{message}: {result.message}")
             self.num_retries += 1
-            server = await self._take_slot(num_outages)
+            server = await self._take_slot(num_outages, is_first=False)
 
-    async def _take_slot(self, num_outages: int) -> _Server:
-        """Wait until a server may get another request, and count this request as open."""
+    def _judge(self, server: _Server, request: Request[T], result: T | EndpointError) -> bool:
+        """Count a result for its server, and return whether another server should try again."""
+        if len(self._servers) == 1:
+            return False
+        if isinstance(result, EndpointError) or not request.is_usable(result):
+            server.num_bad += 1
+            self._changed.set()  # If all servers are suspects now, none is passed over.
+            return self._is_suspect(server)
+
+        server.num_bad = 0
+        server.complaint = ""
+        # A series of bad images affects all servers, so only a longer one names a server.
+        for other in self._servers:
+            if other.num_bad > MAX_BAD_IN_A_ROW and not other.complaint:
+                other.complaint = f"the server {other.url} only gives errors or unusable answers"
+                logger.warning(f"  {other.complaint}, so the others get its requests")
+        return False
+
+    def _is_suspect(self, server: _Server) -> bool:
+        """Return whether a server has only bad results lately, unlike another one that is up."""
+        has_better = any(
+            other.is_up and other.num_bad < MAX_BAD_IN_A_ROW for other in self._servers
+        )
+        return server.num_bad >= MAX_BAD_IN_A_ROW and has_better
+
+    def _with_address(self, server: _Server, error: EndpointError) -> EndpointError:
+        """Return an error that names its server, if there are several."""
+        if len(self._servers) == 1:
+            return error
+        return EndpointError(error.type, f"{server.url}: {error.message}")
+
+    async def _take_slot(self, num_outages: int, *, is_first: bool = True) -> _Server:
+        """Wait until a server may get another request, and count this request as open.
+
+        Only the first attempt of a request may go to a suspect.
+        """
         # A request that has met four outages is sent alone.
         max_open = min(self._max_open, 8 ** (4 - num_outages)) if num_outages else self._max_open
 
         def count_free(server: _Server) -> int:
             limit = max(1, min(server.limit.compute(time.monotonic()), max_open))
-            return limit - server.num_open if server.is_up else 0
+            may_try = is_first and server.num_passed_over >= SUSPECT_INTERVAL
+            is_usable = server.is_up and (may_try or not self._is_suspect(server))
+            return limit - server.num_open if is_usable else 0
 
         async with self._turn:
             while True:
@@ -252,6 +321,8 @@ class Client:
                 if free:
                     server = min(free, key=lambda server: server.num_open)
                     server.num_open += 1
+                    for other in self._servers:
+                        other.num_passed_over = 0 if other is server else other.num_passed_over + 1
                     return server
                 self._changed.clear()
                 await self._changed.wait()
@@ -270,6 +341,7 @@ class Client:
                 await self._back_off(server, result)  # No other request may use the slot meanwhile.
             return result
         finally:
+            server.is_starved = 2 * server.num_open < server.limit.compute(time.monotonic())
             server.num_open -= 1
             self._changed.set()
 
@@ -282,6 +354,7 @@ class Client:
                 result = await self._attempt(server, self._probe)
                 if isinstance(result, EndpointError):
                     server.is_up = False
+                    self._changed.set()  # A suspect may be the only one left.
                     recovery = asyncio.create_task(self._probe_until_up(server, result))
                     self._recoveries.add(recovery)  # The loop only keeps a weak reference.
                     recovery.add_done_callback(self._recoveries.discard)
@@ -358,8 +431,15 @@ class Client:
             body = json.loads(content)
         except (ValueError, RecursionError):
             return EndpointError("bad_response", f"not JSON: {self._excerpt(content)}")
+        status = find_error_status(body)
+        if status is not None:
+            return EndpointError(
+                f"http_{status}", f"an error with HTTP 200: {self._excerpt(content)}"
+            )
         try:
             return request.read(body, time.monotonic() - started_s)
+        except EndpointError as error:
+            return error
         except ValueError as error:
             return EndpointError("bad_response", f"{error}: {self._excerpt(content)}")
 

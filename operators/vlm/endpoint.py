@@ -5,7 +5,7 @@ import os
 import re
 import urllib.request
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
 from nextscale.infra.config import check_positive, check_range
@@ -99,6 +99,33 @@ def is_transient(error_type: str) -> bool:
     """Return whether the same request may succeed later, from the type of an EndpointError."""
     statuses = ("http_408", "http_409", "http_429", "http_5")
     return error_type.startswith(("timeout", "connection", "disconnected", *statuses))
+
+
+def is_refusal(error_type: str) -> bool:
+    """Return whether a working server has declined a request, from the type of an EndpointError."""
+    return error_type in ("http_400", "http_403", "http_413", "http_415", "http_422", "http_451")
+
+
+def find_error_status(body: Any) -> int | None:
+    """Return the HTTP status of an error that a gateway has put into a successful response."""
+    if not isinstance(body, dict):
+        return None
+    choices = body.get("choices")
+    first_choice = choices[0] if isinstance(choices, list) and choices else None
+    error = body.get("error") or (isinstance(first_choice, dict) and first_choice.get("error"))
+    if not error:
+        return None
+
+    fields = error if isinstance(error, dict) else {}
+    codes = [str(fields.get(name)).lower() for name in ("code", "status", "type")]
+    for code in codes:
+        if re.fullmatch(r"[45]\d\d", code):
+            return int(code)
+    words = " ".join(codes)
+    if re.search("rate_?limit|overloaded|exhausted", words):
+        return 429
+    # An unknown error may pass, and a few more attempts cost little.
+    return 400 if re.search("invalid|content|policy|moderation|safety", words) else 500
 
 
 def is_loopback(url: str) -> bool:

@@ -27,9 +27,14 @@ from nextscale.operators.vlm.caption_style import FilledStyle, MissingValueError
 from nextscale.operators.vlm.cleaning import clean_answer, clean_description
 from nextscale.operators.vlm.prompt import columns_of
 from nextscale.operators.vlm.request import Question, RequestParameters
-from nextscale.operators.vlm.shown import SHORT_SIDE, Shown, show_column, show_file, show_together
+from nextscale.operators.vlm.shown import Shown, enlarge, show_column, show_file, show_together
 from nextscale.operators.vlm.stored_answers import Answer, Kind
-from nextscale.operators.vlm.text_match import MISMATCH, encode_images, measure_matches
+from nextscale.operators.vlm.text_match import (
+    MISMATCH,
+    encode_images,
+    knows_language,
+    measure_matches,
+)
 
 _SCORE = re.compile(r"^(?P<name>[A-Za-z_]\w*) \((?P<worst>\d+) to (?P<best>\d+)\): ", re.MULTILINE)
 _TEXT = re.compile(r"^([A-Za-z_]\w*) \((text|[^()\n]+ \| [^()\n]+)\): ", re.MULTILINE)
@@ -52,7 +57,7 @@ class Judge(RequestParameters):
     ConfigError for invalid parameters.
     """
 
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
     kind: ClassVar[Kind] = "verdict"
 
     # Where the judge runs: at an OpenAI-compatible endpoint, with `transformers` in the workers, or
@@ -134,7 +139,7 @@ class Judge(RequestParameters):
         return [(row, question) for (row, _), question in questions.items()]
 
     def example_questions(self, image: Pixels) -> list[Question]:
-        images = (image,) * len(self.images)
+        images = (enlarge(image, self.side_of()),) * len(self.images)
         styles = self._styles.items()
         return [self._question(name, style.fill_example(), images) for name, style in styles]
 
@@ -178,7 +183,7 @@ class Judge(RequestParameters):
             texts = [rows[row][name] for row in images]
             matches = measure_matches(self.match_encoder, texts, features)
             for row, text, match in zip(images, texts, matches, strict=True):
-                if match < self.min_match:
+                if match < self.min_match and knows_language(self.match_encoder, text):
                     errors[row] = _failure(MISMATCH, f"`{name}` does not fit: {text[:200]}")
 
     @property
@@ -297,7 +302,7 @@ class Judge(RequestParameters):
         A row that lacks an image or a value for the prompt gets an entry in ``errors`` instead.
         """
         styles = self._styles
-        image_columns = [_images_of(batch, name) for name in self.images]
+        image_columns = [_images_of(batch, name, self.side_of()) for name in self.images]
         prompt_values = batch.select(list(columns_of(self.prompt))).to_pylist()
 
         questions = {}
@@ -413,13 +418,13 @@ def _json_in(text: str) -> Any:
         raise ValueError(str(error)) from None
 
 
-def _images_of(batch: pa.Table, name: str) -> list[Shown | None]:
+def _images_of(batch: pa.Table, name: str, short_side: int) -> list[Shown | None]:
     """Show a column of decoded images, or of lists of encoded files. A row without any is None."""
     if not pa.types.is_list(batch[name].type):
-        return show_column(batch, name)
-    probe = Probe(short_side=SHORT_SIDE)
+        return show_column(batch, name, short_side)
+    probe = Probe(short_side=short_side)
     return [
-        show_together([show_file(file, probe, crop="") for file in files]) if files else None
+        show_together([show_file(file, probe, "", short_side) for file in files]) if files else None
         for files in batch[name].to_pylist()
     ]
 

@@ -145,7 +145,9 @@ class LocalModel:
         prompts = [self._prompt(question) + prefill for question in questions]
         images = []
         for question in questions:
-            images.append([Image.fromarray(shrink(image)) for image in question.images])
+            images.append(
+                [Image.fromarray(shrink(image, question.short_side)) for image in question.images]
+            )
 
         # Do not add a second start token if the chat template already contains one.
         bos_token = self.processor.tokenizer.bos_token
@@ -192,12 +194,13 @@ def answer_all(
     model = load_model(parameters)
     is_on_cpu = model.network.device.type == "cpu"
     # Sampling uses PyTorch's global random generator, and further options may enable it.
-    is_sampled = parameters.temperature > 0 or parameters.extra_body.get("do_sample")
+    temperatures = {key: item.sent_parameters["temperature"] for key, item in questions.items()}
+    is_sampled = any(temperatures.values()) or parameters.extra_body.get("do_sample")
     is_parallel = is_on_cpu and not is_sampled
 
-    def batch_settings(key: AnswerKey) -> tuple[int, tuple[str, ...]]:
+    def batch_settings(key: AnswerKey) -> tuple[int, float, tuple[str, ...]]:
         """Return the settings that all questions of one batch must have in common."""
-        return questions[key].parameters["max_tokens"], questions[key].choices
+        return questions[key].max_tokens, temperatures[key], questions[key].choices
 
     @torch.inference_mode()
     def answer_batch(keys: list[AnswerKey]) -> list[tuple[AnswerKey, Answer]]:
@@ -215,7 +218,9 @@ def answer_all(
         ]
 
     batches: list[list[AnswerKey]] = []
-    for (_, choices), group in groupby(sorted(questions, key=batch_settings), key=batch_settings):
+    for (_, _, choices), group in groupby(
+        sorted(questions, key=batch_settings), key=batch_settings
+    ):
         keys = list(group)
         batch_rows = min(parameters.batch_rows, max_batch_rows())
         if is_on_cpu and (choices or is_sampled):

@@ -21,15 +21,16 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.vlm.answer_watch import AnswerWatch
 from nextscale.operators.vlm.caption_checks import check_language
 from nextscale.operators.vlm.caption_style import FilledStyle, Style
-from nextscale.operators.vlm.cleaning import clean_description
 from nextscale.operators.vlm.endpoint import Endpoint
-from nextscale.operators.vlm.prompt import read_prompt
-from nextscale.operators.vlm.shown import SHORT_SIDE, hash_pixels, views_of
+from nextscale.operators.vlm.prompt import columns_of, read_prompt
+from nextscale.operators.vlm.shown import PAGE_SIDE, SHORT_SIDE, hash_pixels, views_of
 from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, Kind, with_own_seed
 
 JPEG_QUALITY = 90
-# `extra_body` must not override these request fields.
+RETRY_TEMPERATURE = 0.7  # At the temperature 0, a retry would get the same answer again.
+# `extra_body` must not override these request fields, but it may leave out `max_tokens`.
 _RESERVED_FIELDS = {"model", "messages", "max_tokens", "max_new_tokens", "stream", "top_logprobs"}
+_OWN_FIELDS = {"max_tokens", "temperature", "seed"}
 
 SPEED_SETTINGS = frozenset(
     "tensor_parallel_size pipeline_parallel_size data_parallel_size gpu_memory_utilization "
@@ -51,6 +52,7 @@ class RequestParameters(Endpoint):
         *Endpoint.not_in_output,
         "ask",
         "answers_as",
+        "rename",
         "device",
         "batch_rows",
         "max_unusable",
@@ -68,7 +70,12 @@ class RequestParameters(Endpoint):
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
     # need the file. Variables such as {caption} and {metadata.title} insert a sample's values.
     prompt: PathOrName = "describe.txt"
+    # A system message, or the path of a .txt file with one. It cannot have variables.
+    system: PathOrName = ""
     max_tokens: int = 200  # Maximum length of an answer, in tokens.
+    # Maximum short side of the images in a request, in pixels. Default: 512, or 1024 for a
+    # transcription. Frames have at most their resolution, and a judge's images `probe.short_side`.
+    short_side: int | None = None
     temperature: float = 0.0  # Sampling temperature. At 0, the model takes the likeliest token.
     # Each request gets its own seed, a hash of this one and the question. Null sends no seed.
     seed: int | None = 0
@@ -79,9 +86,11 @@ class RequestParameters(Endpoint):
     max_value_characters: int = 2_000
     # Whether to query the model. If false, only the answers stored in the workspace are used.
     ask: bool = True
-    # Further fields of each request, such as {top_p: 0.9}. For the engine `transformers`, use the
-    # fields of its GenerationConfig.
+    # Further fields of each request, such as {top_p: 0.9}. Null leaves a field out, as in
+    # {temperature: null}. For the engine `transformers`, use the fields of its GenerationConfig.
     extra_body: dict[str, Any] = field(default_factory=dict, hash=False)
+    # The server's names for fields of a request, such as {max_tokens: max_completion_tokens}.
+    rename: dict[str, str] = field(default_factory=dict, hash=False)
     # Hub revision of the model for `transformers` and `vllm`, as in `model: HUB_ID@REVISION`.
     revision: str | None = None
     # Options of the model's image processor, for the engine `transformers`. By default, images are
@@ -99,7 +108,7 @@ class RequestParameters(Endpoint):
     caption_encoder: ImageFeatures | None = None
     # A text fails the check `mismatch` unless its cosine with an image exceeds the cosine of the
     # words "an image" by this much. With null, texts are not compared, as for answers to questions.
-    min_match: float | None = 0.02
+    min_match: float | None = 0.015
     # The run stops if a larger fraction of at least 50 consecutive answers fails a check.
     max_unusable: float = 0.9
 
@@ -107,6 +116,11 @@ class RequestParameters(Endpoint):
         super().__post_init__()
         object.__setattr__(self, "prompt", read_prompt(self.prompt))
         check_range(self, ("max_tokens", "max_value_characters", "batch_rows", "engines"), 1)
+        check_range(self, ("short_side",), 1)
+        if self.system:
+            object.__setattr__(self, "system", read_prompt(self.system))
+        if columns_of(self.system):  # A model would trust a sample's text too much there.
+            raise ConfigError("`system` has a variable: move it to `prompt`")
         check_range(self, ("max_unusable",), 0, 1)
         check_range(self, ("temperature",), 0)
         if self.language is not None:
@@ -115,9 +129,7 @@ class RequestParameters(Endpoint):
             raise ConfigError(
                 "`processor_options` need the engine transformers: for a server, use `extra_body`"
             )
-        reserved = _RESERVED_FIELDS & self.extra_body.keys()
-        if reserved:
-            raise ConfigError(f"`extra_body` cannot set `{min(reserved)}`: remove it")
+        self._check_fields()
         if self.engine_kwargs and self.engine != "vllm":
             raise ConfigError("`engine_kwargs` need the engine vllm")
         if self.engine == "vllm" and len(self._revisions) > 1:
@@ -126,6 +138,18 @@ class RequestParameters(Endpoint):
                 "`model: NAME@REVISION`, `revision` and `engine_kwargs.revision`"
             )
         _ = self.gpus_per_engine  # This validates the settings of parallelism.
+
+    def _check_fields(self) -> None:
+        """Raise ConfigError if `extra_body` or `rename` would break the requests."""
+        left_out = {name for name, value in self.extra_body.items() if value is None}
+        if self.engine == "transformers" and (self.rename or left_out & _OWN_FIELDS):
+            raise ConfigError("only the requests to a server can rename or leave out a field")
+        reserved = (_RESERVED_FIELDS & self.extra_body.keys()) - (left_out & {"max_tokens"})
+        if reserved:
+            raise ConfigError(f"`extra_body` cannot set `{min(reserved)}`: remove it")
+        known = _OWN_FIELDS | {"logprobs", "top_logprobs", "response_format"}
+        for name in self.rename.keys() - known:
+            raise ConfigError(f"`rename` names `{name}`: choose from {', '.join(sorted(known))}")
 
     def questions(self, batch: pa.Table) -> list[tuple[int, "Question"]]:
         """Return (row index, question) for each request that a batch needs, without asking."""
@@ -251,6 +275,11 @@ class RequestParameters(Endpoint):
         }
         return json.dumps(settings, sort_keys=True)
 
+    def side_of(self, style: Style | None = None) -> int:
+        """Return the maximum short side of the images for a style, in pixels."""
+        default = PAGE_SIDE if style and style.is_transcription else SHORT_SIDE
+        return (style and style.short_side) or self.short_side or default
+
     def question(
         self, style: Style, text: str, images: Sequence[Pixels], labels: tuple[str, ...] = ()
     ) -> "Question":
@@ -270,7 +299,19 @@ class RequestParameters(Endpoint):
         if self.seed is not None:
             parameters["seed"] = self.seed
         parameters |= {**self._request_settings, **self.extra_body}
-        return Question(text, images, parameters, labels, self._engine_settings, self.kind)
+        parameters["max_tokens"] = style.max_tokens  # `extra_body` can only leave it out.
+        left_out = {name: None for name, value in self.extra_body.items() if value is None}
+        return Question(
+            text,
+            images,
+            parameters,
+            labels,
+            self._engine_settings,
+            self.kind,
+            system=self.system,
+            short_side=self.side_of(style),
+            field_names={**self.rename, **left_out},
+        )
 
     def request_text(
         self, filled: FilledStyle, images: Sequence[Pixels], labels: tuple[str, ...] = ()
@@ -278,13 +319,12 @@ class RequestParameters(Endpoint):
         """Build a request for a text about images, whose answer gets the checks of a caption."""
 
         def check(answer: Answer) -> list[str]:
-            text = clean_description(answer.text)
+            text = filled.style.clean(answer.text)
             return filled.failed_checks(text, answer.finish_reason, self.language)
 
         question = self.question(filled.style, filled.text, images, labels)
-        return replace(
-            question, check=check, min_match=self.min_match if self.match_encoder else None
-        )
+        is_compared = self.match_encoder is not None and not filled.style.is_transcription
+        return replace(question, check=check, min_match=self.min_match if is_compared else None)
 
     def prompt_hash(self, style: Style) -> str:
         """Return a hash of a style's unfilled prompt and the model settings, for provenance."""
@@ -324,6 +364,11 @@ class Question:
     # Returns the checks that an answer fails, apart from the comparison with the images.
     check: Callable[[Answer], list[str]] = field(default=lambda answer: [], compare=False)
     min_match: float | None = None  # If this is set, the answer is compared with the images.
+    system: str = ""
+    short_side: int = SHORT_SIDE  # Larger images are reduced to this many pixels.
+    # The server's name for each field that has another one, or None to leave the field out.
+    field_names: Mapping[str, str | None] = field(default_factory=dict)
+    attempt: int = 0  # The number of answers that retries have discarded. It is not in the key.
 
     @property
     def max_tokens(self) -> int:
@@ -332,16 +377,22 @@ class Question:
     @property
     def sent_parameters(self) -> dict[str, Any]:
         """The ``parameters`` with its own seed, so that similar questions sample differently."""
-        if "seed" not in self.parameters:
-            return dict(self.parameters)
-        return with_own_seed(self.parameters, self.key)
+        parameters = dict(self.parameters)
+        if self.attempt and parameters.get("temperature") == 0:
+            parameters["temperature"] = RETRY_TEMPERATURE
+        return (
+            with_own_seed(parameters, self.key, self.attempt)
+            if "seed" in parameters
+            else parameters
+        )
 
     @cached_property
     def key(self) -> AnswerKey:
         """What the answer is stored under. It depends neither on pixels nor on the wire format."""
-        views = views_of(self.images)
+        views = views_of(self.images, self.short_side)
         settings = {name: value for name, value in self.parameters.items() if name != "max_tokens"}
         question = [views, self.labels, self.text, settings, self.engine_settings, self.choices]
+        question += [self.system] if self.system else []
         media = [f"{view.content_hash} {view.time_s}" for view in views]
         return AnswerKey(
             kind=self.kind,
@@ -362,19 +413,26 @@ class Question:
         bodies = (
             json.dumps(body | {"max_tokens": limit}, sort_keys=True) for limit in token_limits
         )
-        images = ["jpeg q90, short side <= 512", *map(hash_pixels, self.images)]
-        return [digest(serialized, *images, *self.engine_settings) for serialized in bodies]
+        images = [f"jpeg q90, short side <= {self.short_side}", *map(hash_pixels, self.images)]
+        settings = (*self.engine_settings, *filter(None, [self.system]))
+        return [digest(serialized, *images, *settings) for serialized in bodies]
 
     def body(self) -> dict[str, Any]:
-        """Return the request body, with the images as JPEGs of at most `SHORT_SIDE` pixels."""
-        urls = map(_data_url, self.images)
+        """Return the request body, with the images as JPEGs of at most ``short_side`` pixels."""
+        urls = (_data_url(shrink(image, self.short_side)) for image in self.images)
         images = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
-        return {"messages": self.messages(images), **self.sent_parameters}
+        body = {"messages": self.messages(images)}
+        for name, value in self.sent_parameters.items():
+            sent_name = self.field_names.get(name, name)
+            if sent_name is not None:
+                body[sent_name] = value
+        return body
 
     def messages(self, images: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return a chat with one user message: each image after its label, and then the prompt.
 
-        ``images`` has one content item per image, in the format of the engine.
+        ``images`` has one content item per image, in the format of the engine. Models are mostly
+        trained with the images first, and lose accuracy otherwise (QwenLM/Qwen3-VL#1053).
         """
         content: list[dict[str, Any]] = []
         for label, image in zip_longest(self.labels, images):
@@ -383,19 +441,21 @@ class Question:
             if image is not None:
                 content.append(image)
         content.append({"type": "text", "text": self.text})
-        return [{"role": "user", "content": content}]
+        system = {"role": "system", "content": [{"type": "text", "text": self.system}]}
+        user = {"role": "user", "content": content}
+        return [system, user] if self.system else [user]
 
 
-def shrink(image: Pixels) -> Pixels:
-    """Return an image with a short side of at most `SHORT_SIDE` pixels."""
+def shrink(image: Pixels, short_side: int) -> Pixels:
+    """Return an image with a short side of at most this many pixels."""
     height, width = image.shape[:2]
-    scale = SHORT_SIDE / min(height, width)
+    scale = short_side / min(height, width)
     if scale < 1.0:
         image, _ = resize_crop(image, round(height * scale), round(width * scale))
     return image
 
 
 def _data_url(image: Pixels) -> str:
-    """Downscale an image, and encode it as a JPEG in a base64 data URL."""
-    encoded = encode_jpeg(shrink(image), JPEG_QUALITY)
+    """Encode an image as a JPEG in a base64 data URL."""
+    encoded = encode_jpeg(image, JPEG_QUALITY)
     return f"data:image/jpeg;base64,{base64.b64encode(encoded).decode()}"

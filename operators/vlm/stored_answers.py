@@ -24,6 +24,22 @@ _ERROR = "failed: "
 
 Kind = Literal["text", "verdict", "image"]
 
+# Servers and gateways have many words for why an answer ends. The keys are those that we use.
+_SYNONYMS = {
+    "stop": "stop eos eos_token end_turn stop_sequence complete",
+    "length": "length max_tokens max_output_tokens model_length model_context_window_exceeded",
+    "content_filter": "content_filter content_filtered refusal safety recitation sensitive "
+    "prohibited_content blocklist spii guardrail_intervened",
+    "loop": "loop repetition",
+    "error": "error abort cancelled network_error insufficient_system_resource",
+}
+_FINISH_REASONS = {word: reason for reason, words in _SYNONYMS.items() for word in words.split()}
+
+
+def normalize_finish(reason: str | None) -> str | None:
+    """Return our word for a server's ``finish_reason``. An unknown one stays as it is."""
+    return reason and _FINISH_REASONS.get(reason.lower(), reason)
+
 
 class AnswerKey(NamedTuple):
     """What a stored answer is found by. A change to how it is computed needs an upgrade."""
@@ -38,15 +54,19 @@ class AnswerKey(NamedTuple):
         return f"{self.question}-{self.max_tokens}"
 
 
-def with_own_seed(fields_of_request: Mapping[str, Any], key: AnswerKey) -> dict[str, Any]:
+def with_own_seed(
+    fields_of_request: Mapping[str, Any], key: AnswerKey, attempt: int = 0
+) -> dict[str, Any]:
     """Return a request's fields, with any ``seed`` replaced by a hash of it and the question.
 
-    A negative seed stays, because some servers take it as a request for a random one.
+    Each ``attempt`` gets another one. A negative seed stays, because some servers take it as a
+    request for a random one.
     """
     seed = fields_of_request.get("seed")
     if not isinstance(seed, int) or seed < 0:
         return dict(fields_of_request)
-    return {**fields_of_request, "seed": derive_seed(Purpose.REQUEST, key.question, seed)}
+    own_seed = derive_seed(Purpose.REQUEST, f"{key.question} {attempt}", seed)
+    return {**fields_of_request, "seed": own_seed}
 
 
 @dataclass(frozen=True)
@@ -63,6 +83,9 @@ class Answer:
     model: str | None = None  # The model that has answered, as its server names it.
     # The location of a generated image, with the fields of `answer_files.GENERATED_IMAGE`.
     image: Mapping[str, Any] | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "finish_reason", normalize_finish(self.finish_reason))
 
     @classmethod
     def from_error(cls, type_: str, message: str, stage: str = "caption") -> "Answer":
@@ -178,6 +201,11 @@ def without_discarded(rows: Iterable[Row]) -> list[Row]:
     return [row for row in rows if (row["question"], row["unix_s"]) not in discarded]
 
 
+def count_discarded(rows: Iterable[Row]) -> int:
+    """Return how many answers in a question's history were discarded."""
+    return len({row["unix_s"] for row in rows if row["is_discarded"]})
+
+
 def _valid_rows(key: AnswerKey, rows: Iterable[Row]) -> list[Row]:
     """Return the rows of a question that its limit of tokens would not have changed."""
 
@@ -185,7 +213,7 @@ def _valid_rows(key: AnswerKey, rows: Iterable[Row]) -> list[Row]:
         if row["max_tokens"] == key.max_tokens:
             return True
         length = row["num_tokens"] or row["max_tokens"]
-        return bool(row["finish_reason"] == "stop" and length <= key.max_tokens)
+        return bool(normalize_finish(row["finish_reason"]) == "stop" and length <= key.max_tokens)
 
     return list(filter(is_valid, without_discarded(rows)))
 

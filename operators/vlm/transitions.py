@@ -1,5 +1,6 @@
 """The texts of a clip: its caption, and what happens between two frames (paper, 5.4)."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -31,12 +32,12 @@ from nextscale.operators.vlm.caption_style import (
 )
 from nextscale.operators.vlm.prompt import columns_of, read_prompt
 from nextscale.operators.vlm.request import Question, RequestParameters
-from nextscale.operators.vlm.shown import Shown, show_frame, show_together
+from nextscale.operators.vlm.shown import Shown, enlarge, show_frame, show_together
 from nextscale.operators.vlm.text_match import (
-    MISMATCH,
     encode_prepared,
-    match_tokenized,
+    judge_text,
     prepare_images,
+    score_tokenized,
     tokenize_answers,
 )
 
@@ -47,9 +48,19 @@ TRANSITIONS = column(
     "transitions",
     pa.list_(TRANSITION),
     "",
-    "texts between consecutive kept frames, or their errors; empty if the engine writes none",
+    "texts between consecutive kept frames, or their errors; null where a text has failed a check, "
+    "and empty if the engine writes none",
 )
 MIN_CAPTION_CHARACTERS = len("A cat.")  # The usual minimum would drop good short captions.
+# A transition names less of its frames than a caption, so its limit is this much lower.
+TRANSITION_MARGIN = 0.035
+# An encoder of still images cannot judge a sentence that starts like this.
+_WITHOUT_SUBJECT = re.compile(
+    r"(it|he|she|they|both|(some|every|no)(one|thing|body)"
+    r"|the (camera|view|scene|shot|frame|picture|image|light))\b",
+    re.IGNORECASE,
+)
+_LABEL_END = " s into the clip"  # Small models repeat the label of a frame.
 
 Text = dict[str, Any]
 """A checked caption or transition, with the fields of `CAPTION_VARIANT`."""
@@ -101,13 +112,13 @@ class Transitions(RequestParameters):
     check. It sees up to ``caption_frames`` of the kept frames. If its answer fails a check too, the
     clip stays without a caption, and the answer is in ``variants``. The request for a transition
     contains both frames and their times in the clip. ``caption_encoder`` compares each text with
-    the frames of its request. A transition only needs half of ``min_match``, because it may say no
-    more than "He walks out of view." Such a true text may still fail, so a clip whose transitions
-    only fail this comparison stays without transitions, and the failed ones are in ``variants``.
+    the frames of its request. A transition needs a lower match, and none if it names no subject, as
+    in "He walks out of view." One that fails a check moves to ``variants``, and its two frames
+    follow each other without a text.
 
     ``engine``, ``model`` and ``prompt_hash`` refer to the transitions if there are any, and else to
     the caption. Token counts and latencies are summed over all requests. ``checks`` contains the
-    failed checks of ``text`` and of all transitions.
+    failed checks of ``text``.
 
     Rows fail with the same errors as in `Caption`, or with the type of a `DecodeError`. A failed
     transition fails its row, but ``transitions`` still contains the others. Raises ConfigError for
@@ -118,7 +129,7 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 7
+    version: ClassVar[int] = 8
 
     # What writes the texts. `openai` asks an OpenAI-compatible endpoint, `transformers` runs the
     # model in the workers, and `vllm` starts vLLM on the cluster's GPUs. `none` and `given` only
@@ -196,6 +207,9 @@ class Transitions(RequestParameters):
                 to_variant(filled, answers[question.key], self.language)
                 for filled, question in plan.requests
             ]
+            for text in texts:
+                if _LABEL_END in (text["text"] or ""):
+                    text["checks"] = [*text["checks"], "echo"]
             comparisons = self._prepare_comparisons(plan, texts)
             drafts[row] = _Draft(plan.given, plan.caption is not None, texts, comparisons)
         return drafts
@@ -221,23 +235,23 @@ class Transitions(RequestParameters):
                 if caption["checks"]:
                     dropped.append(caption)
                     caption = None
-            failed = [text for text in transitions if text["checks"]]
-            if failed and all(text["checks"] == [MISMATCH] for text in failed):
-                dropped += failed
-                transitions = []  # A document has a text between all of its frames, or none.
+            dropped += [text for text in transitions if text["checks"]]
+            usable = [text for text in transitions if not text["checks"]]
+            transitions = [{} if text["checks"] else text for text in transitions] if usable else []
             results[row] = {"transitions": transitions, "variants": dropped or None}
 
             failures = [text["error"] for text in generated if text["error"]]
             if failures:
                 errors[row] = failures[0]
             else:
-                results[row] |= self._summary(caption, transitions) | _total_costs(generated)
+                results[row] |= self._summary(caption, usable) | _total_costs(generated)
         return append_rows(batch, self.writes, results, errors)
 
     def questions(self, batch: pa.Table) -> list[tuple[int, Question]]:
         return _list_questions(self._plan(batch, batch["error"].to_pylist()))
 
     def example_questions(self, image: Pixels) -> list[Question]:
+        image = enlarge(image, self.side_of())
         questions = []
         if self.between_frames:
             questions.append(self.request_text(self.style.fill_example(), (image, image)))
@@ -254,20 +268,26 @@ class Transitions(RequestParameters):
         passed = [(question, text) for question, text in answered if text["checks"] == []]
         frames = prepare_images(self.match_encoder, [question.images for question, _ in passed])
         ids = tokenize_answers(self.match_encoder, [text["text"] for _, text in passed])
+
+        def limit_for(text: str, question: Question) -> float | None:
+            is_caption = plan.caption is not None and question is plan.caption.question
+            return question.min_match if is_caption or names_subject(text) else None
+
         return [
-            _Comparison(text, question.min_match, *inputs)
+            _Comparison(text, limit_for(text["text"], question), *inputs)
             for (question, text), *inputs in zip(passed, ids, frames, strict=True)
         ]
 
     def _compare_with_frames(self, comparisons: Sequence[_Comparison]) -> None:
-        """Add the check `mismatch` to the texts that do not fit the frames of their questions."""
+        """Add the result of `judge_text` to each text, for the frames of its question."""
         if self.match_encoder is None:
             return
         features = encode_prepared(self.match_encoder, [item.frames for item in comparisons])
-        matches = match_tokenized(self.match_encoder, [item.ids for item in comparisons], features)
-        for item, match in zip(comparisons, matches, strict=True):
-            if item.min_match is not None and match < item.min_match:
-                item.text["checks"] = [MISMATCH]
+        scores = score_tokenized(self.match_encoder, [item.ids for item in comparisons], features)
+        for item, score in zip(comparisons, scores, strict=True):
+            item.text.update(
+                judge_text(self.match_encoder, item.text["text"], score, item.min_match)
+            )
 
     def _given_caption(self, values: Mapping[str, Any]) -> Text | None:
         """Return the checked caption that came with the clip as a `CAPTION_VARIANT`, or None."""
@@ -299,7 +319,7 @@ class Transitions(RequestParameters):
             asks_for_transitions = bool(frames and len(frames) > 1 and self.between_frames)
             try:
                 if frames and (asks_for_caption or asks_for_transitions):
-                    images = _show_frames(batch, row, frames)
+                    images = _show_frames(batch, row, frames, self.side_of())
                     if asks_for_caption:
                         plan.caption = self._request_caption(values, images)
                     if asks_for_transitions:
@@ -332,18 +352,17 @@ class Transitions(RequestParameters):
         for pair, pair_labels in zip(pairwise(images), labels, strict=True):
             question = self.request_text(filled, show_together(pair), pair_labels)
             if question.min_match is not None:
-                question = replace(question, min_match=question.min_match / 2)
+                question = replace(question, min_match=question.min_match - TRANSITION_MARGIN)
             requests.append(_Request(filled, question))
         return requests
 
     def _summary(self, caption: Text | None, transitions: Sequence[Text]) -> dict[str, Any]:
         """Return the columns with a clip's caption, and the checks and origin of its texts."""
-        checks = list(caption["checks"]) if caption else []
-        for transition in transitions:
-            checks += transition["checks"]
+        reasons = (text.get("unchecked") for text in (caption or {}, *transitions))
         summary = {
             "text": caption["text"] if caption else None,
-            "checks": list(dict.fromkeys(checks)),
+            "checks": caption["checks"] if caption else [],
+            "unchecked": next(filter(None, reasons), None),
         }
 
         if transitions:
@@ -363,18 +382,25 @@ class Transitions(RequestParameters):
         }
 
 
+def names_subject(transition: str) -> bool:
+    """Return whether a transition may name something that an encoder can find in its frames."""
+    return _WITHOUT_SUBJECT.match(transition) is None
+
+
 def _list_questions(plans: Mapping[int, _Plan]) -> list[tuple[int, Question]]:
     """Return (row index, question) for each text that the model has to write."""
     return [(row, request.question) for row, plan in plans.items() for request in plan.requests]
 
 
-def _show_frames(batch: pa.Table, row: int, frames: Sequence[KeptFrame]) -> list[Shown]:
+def _show_frames(
+    batch: pa.Table, row: int, frames: Sequence[KeptFrame], short_side: int
+) -> list[Shown]:
     """Show each kept frame of a clip. Only recipes know the hash of its video."""
     if SHOWN_PART not in batch.column_names:
-        return [show_frame(frame, None, "") for frame in frames]
+        return [show_frame(frame, None, "", short_side) for frame in frames]
     video_hash = batch["content_hash"][row].as_py()
     part = batch[SHOWN_PART][row].as_py()
-    return [show_frame(frame, video_hash, part) for frame in frames]
+    return [show_frame(frame, video_hash, part, short_side) for frame in frames]
 
 
 def _show_highest_contrast(frames: Shown) -> Shown:
@@ -410,6 +436,6 @@ def _labels(first: KeptFrame, second: KeptFrame, start_s: float) -> tuple[str, s
     # The first frame of a clip may have a timestamp before the clip's start.
     times = [max(frame.timestamp_s - start_s, 0.0) for frame in (first, second)]
     return (
-        f"First frame, {times[0]:.1f} s into the clip:",
-        f"Second frame, {times[1]:.1f} s into the clip:",
+        f"First frame, {times[0]:.1f}{_LABEL_END}:",
+        f"Second frame, {times[1]:.1f}{_LABEL_END}:",
     )

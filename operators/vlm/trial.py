@@ -1,7 +1,10 @@
 """Try a server with the requests of an operator, so that a mistake stops a run before any work."""
 
+import logging
+import re
 import time
 from dataclasses import replace
+from itertools import count
 from typing import TypeVar
 from urllib.parse import urlsplit
 
@@ -13,9 +16,9 @@ from nextscale.infra.recipe_paths import as_written
 from nextscale.operators.vlm.answer_watch import NO_REASONING
 from nextscale.operators.vlm.caption_checks import failed_checks
 from nextscale.operators.vlm.caption_style import Style
-from nextscale.operators.vlm.chat_completions import chat_request, list_models, probe_request
+from nextscale.operators.vlm.chat_completions import chat_request, list_models
 from nextscale.operators.vlm.cleaning import clean_answer, clean_description, has_reasoning
-from nextscale.operators.vlm.client import Request, send_once
+from nextscale.operators.vlm.client import NOTICE_S, Request, send_once
 from nextscale.operators.vlm.endpoint import (
     Endpoint,
     EndpointError,
@@ -27,10 +30,14 @@ from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.operators.vlm.stored_answers import Answer
 
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
-# The delays between attempts. They are short, because the address is more likely wrong than down.
+# These are the delays between attempts after an error that is more likely a mistake than an outage.
 DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0, 3.0)
+# A server that restarts causes these errors, but so do a wrong address and its proxy.
+_RESTART_ERRORS = ("connection", "http_502", "http_503", "http_504")
 NEUTRAL_PROMPT = "Which colours and shapes does this image show?"
 _MIN_NEUTRAL_TOKENS = 100  # Two descriptions may start with the same words.
 _MAX_LISTED_MODELS = 5
@@ -55,26 +62,39 @@ def try_servers(operator: RequestParameters, *, has_answered: bool = False) -> N
     Args:
         operator: An operator whose `base_url` is set.
         has_answered: Whether the workspace has answers from an earlier run. The trial then compares
-            a question with and without its images, instead of paying for other images.
+            a question with and without its images, instead of paying for other images. It also
+            waits for a server that cannot be reached.
 
     Raises:
         ConfigError: A request fails, another model answers, the model reasons until `max_tokens`,
             or its answers do not depend on the images.
     """
     for url in operator.addresses:
-        # At a higher temperature, a model without the images would also vary its answers.
-        at_url = replace(operator, base_url=url, temperature=0.0)
+        at_url = replace(operator, base_url=url)
         questions = at_url.example_questions(draw_image(0))
-        answers = [_ask(at_url, question) for question in questions]
+        answers = [_ask(at_url, question, is_known=has_answered) for question in questions]
         _require_model(at_url, answers[0].model)
+        _try_sight(at_url, answers[0], has_answered=has_answered)
 
-        [other, *_] = at_url.example_questions(draw_image(1))
-        if has_answered:
-            other = replace(other, images=(), labels=())
-        other_answer = send_with_retries(at_url, chat_request(other))
-        is_equal = isinstance(other_answer, Answer) and other_answer.text == answers[0].text
-        if is_equal or _asks_for_image(answers[0].text):
-            _require_sight(at_url)
+
+def _try_sight(operator: RequestParameters, answer: Answer, *, has_answered: bool) -> None:
+    """Raise ConfigError if a model ignores images. ``answer`` is for the first example question."""
+    if operator.temperature:
+        # At a higher temperature, a model without the images would also vary its answers.
+        greedy = replace(operator, temperature=0.0)
+        [question, *_] = greedy.example_questions(draw_image(0))
+        result = send_with_retries(greedy, chat_request(question))
+        if isinstance(result, Answer):  # Some hosted models only accept one temperature.
+            operator = greedy
+            answer = result
+
+    [other, *_] = operator.example_questions(draw_image(1))
+    if has_answered:
+        other = replace(other, images=(), labels=())
+    other_answer = send_with_retries(operator, chat_request(other))
+    is_equal = isinstance(other_answer, Answer) and other_answer.text == answer.text
+    if is_equal or _asks_for_image(answer.text):
+        _require_sight(operator)
 
 
 def reach_servers(operator: RequestParameters) -> None:
@@ -82,30 +102,57 @@ def reach_servers(operator: RequestParameters) -> None:
     [question, *_] = operator.example_questions(draw_image(0))
     for url in operator.addresses:
         at_url = replace(operator, base_url=url)
-        require_answer(at_url, probe_request(question), operator.model, is_other_node=True)
+        require_answer(at_url, chat_request(question), operator.model, is_other_node=True)
 
 
-def send_with_retries(endpoint: Endpoint, request: Request[T]) -> T | EndpointError:
-    """Send a request to the first address, and repeat it for a few seconds if that may help."""
-    deadline_s = time.monotonic() + min(endpoint.wait_s, endpoint.timeout_s + sum(DELAYS_S))
-    result = send_once(endpoint, request)
-    for delay_s in DELAYS_S:
-        may_succeed = isinstance(result, EndpointError) and is_transient(result.type)
-        if not may_succeed or time.monotonic() + delay_s > deadline_s:
-            break
-        time.sleep(delay_s)
+def send_with_retries(
+    endpoint: Endpoint, request: Request[T], *, is_known: bool = False
+) -> T | EndpointError:
+    """Send a request to the first address, and repeat it while that may help.
+
+    A busy server gets ``wait_s``, as in the job. After other transient errors, the
+    request is only repeated for some seconds, unless the address ``is_known`` to have worked.
+    """
+    started_s = time.monotonic()
+    short_wait_s = min(endpoint.wait_s, endpoint.timeout_s + sum(DELAYS_S))
+    has_proxy = find_proxy(endpoint.addresses[0]) is not None
+    has_announced = False
+    for num_failures in count():
         result = send_once(endpoint, request)
+        if not isinstance(result, EndpointError) or not is_transient(result.type):
+            break
+        is_busy = result.type == "http_429" or (result.is_busy and not has_proxy)
+        is_outage = is_busy or (is_known and result.type in _RESTART_ERRORS)
+        delay_s = result.retry_after_s or DELAYS_S[min(num_failures, len(DELAYS_S) - 1)]
+        waited_s = time.monotonic() + delay_s - started_s
+        if is_outage and waited_s > endpoint.wait_s:
+            break
+        if not is_outage and (num_failures >= len(DELAYS_S) or waited_s > short_wait_s):
+            break
+        if is_outage and waited_s > NOTICE_S and not has_announced:
+            has_announced = True
+            logger.warning(
+                f"  waiting for the server {endpoint.addresses[0]} ({result.message}), for up to "
+                f"{endpoint.wait_s:g} s"
+            )
+        time.sleep(delay_s)
     return result
 
 
 def require_answer(
-    endpoint: Endpoint, request: Request[T], model: str, *, is_other_node: bool = False
+    endpoint: Endpoint,
+    request: Request[T],
+    model: str,
+    *,
+    is_other_node: bool = False,
+    is_known: bool = False,
 ) -> T:
     """Return the result of a request to the first address, or raise ConfigError with a fix.
 
-    ``is_other_node`` means that the request has already succeeded on the driver.
+    ``is_other_node`` means that the request has already succeeded on the driver. ``is_known`` is
+    as for `send_with_retries`.
     """
-    result = send_with_retries(endpoint, request)
+    result = send_with_retries(endpoint, request, is_known=is_known)
     if not isinstance(result, EndpointError):
         return result
     [url, *_] = endpoint.addresses
@@ -147,6 +194,9 @@ def _suggest_fix(endpoint: Endpoint, model: str, request: Request[T], error: End
         return "Wait until the server has loaded its model, or check your quota"
     if error.type == "timeout":
         return "Raise `timeout_s`, or check the server's log"
+    field_fix = _suggest_other_field(request, error)
+    if field_fix:
+        return field_fix
     if isinstance(models, list) and models and model not in models and not is_transient(error.type):
         names = ", ".join(models[:_MAX_LISTED_MODELS])
         return f"It does not list the model `{model}`: set `model` to one of {names}"
@@ -165,9 +215,25 @@ def _suggest_fix(endpoint: Endpoint, model: str, request: Request[T], error: End
     return "Check the server's log"
 
 
-def _ask(operator: RequestParameters, question: Question) -> Answer:
+def _suggest_other_field(request: Request[T], error: EndpointError) -> str | None:
+    """Return what to do about the first field of a request that its error names, if any."""
+    fields = set(request.body or ()) - {"model", "messages", "prompt"}
+    words = re.findall(r"\w+", error.message)
+    name = next((word for word in words if word in fields), None)
+    if name is None:
+        return None
+    if "messages" not in (request.body or ()):
+        return f"Change or remove `{name}`"
+    limits = (word for word in words if re.fullmatch(r"max_\w*tokens", word) and word != name)
+    other_name = next(limits, None) if name == "max_tokens" else None
+    if other_name:
+        return f"Add `rename: {{{name}: {other_name}}}` beside `model`"
+    return f"Change `{name}`, or leave it out with `extra_body: {{{name}: null}}`"
+
+
+def _ask(operator: RequestParameters, question: Question, *, is_known: bool = False) -> Answer:
     """Return the answer to a question. Raises ConfigError if reasoning has used all its tokens."""
-    answer = require_answer(operator, chat_request(question), operator.model)
+    answer = require_answer(operator, chat_request(question), operator.model, is_known=is_known)
     has_no_content = (
         has_reasoning(answer.text) if question.choices else not clean_answer(answer.text)
     )

@@ -9,6 +9,7 @@ from nextscale.infra.store.providers import provider_of
 from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.record_format import read_workspace_format
 from nextscale.operators.operator import Operator, with_encoders
+from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -21,7 +22,7 @@ from nextscale.pipelines.sources.joined_values import ALT_TEXT, JOINED_CAPTION
 from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
-from nextscale.pipelines.stages.recaption.images import caption_scorers
+from nextscale.pipelines.stages.recaption.images import caption_scorers, find_caption_scores
 from nextscale.pipelines.stages.score.fitted.fitting import check_references
 from nextscale.pipelines.stages.select_frames import frame_operators
 from nextscale.tokenize_offline import text
@@ -162,10 +163,13 @@ def reads_given_captions(recipe: ImageRecipe) -> bool:
     if given_column in recipe.documents.operator.text_columns:
         return True
 
-    operators = [operator for group in recipe.scores for operator in group.operators]
-    scores_captions = any("caption" in operator.reads for operator in operators)
-    keeps_given = recipe.captions.operator.keep_given or recipe.captions.keep_given_if
-    return scores_captions and not (has_model and keeps_given)
+    scores = {name.lower() for name in find_caption_scores(recipe)}
+    if not has_model:
+        return bool(scores)
+    # A model describes the images without a caption, unless a rule needs their missing score.
+    operator = recipe.captions.operator
+    has_rule = any(scores & columns_of(rule.expression) for rule in recipe.decide.rules)
+    return has_rule and not (operator.keep_given or recipe.captions.keep_given_if)
 
 
 def _check_chats(recipe: TextRecipe, listings: Listings) -> None:

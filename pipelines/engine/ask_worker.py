@@ -46,6 +46,7 @@ class Report(NamedTuple):
     num_open: int
     waits_for: str  # The reason why no answers arrive, or "".
     damaged: frozenset[str]  # The damaged files of stored answers that it has met.
+    has_idle_server: bool = False  # Whether the worker sends less than a server could answer.
 
 
 class AskWorker:
@@ -57,6 +58,8 @@ class AskWorker:
         self._job = job
         self._index = index
         self._operator = replace(operator)  # The copy counts its own unusable answers.
+        if job.previous is not None:  # An earlier run has finished with the same settings.
+            self._operator.watch.add_usable(job.previous.num_rows - job.previous.num_failed)
         self._stored = job.open_answers()
         self._answerer = Answerer(self._operator, self._stored)
         self._read_part = lru_cache(CACHED_PARTS)(self._read_rows_and_answers)
@@ -97,7 +100,9 @@ class AskWorker:
             waits_for = asker.client.outage
         counts = totals - self._reported
         self._reported = totals
-        return Report(counts, num_open, waits_for, frozenset(self._stored.store.damaged))
+        has_idle_server = asker is not None and asker.client.has_idle_server
+        damaged = frozenset(self._stored.store.damaged)
+        return Report(counts, num_open, waits_for, damaged, has_idle_server)
 
     def close(self) -> Report:
         """Cancel the open requests, save the answers so far, and return the last report."""

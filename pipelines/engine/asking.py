@@ -6,7 +6,8 @@ The requests flow continuously, across batches and parts. They never wait for th
 and vLLM's engines have released their GPUs when those start.
 
 The rows are divided into *spans* (see `questions`). A finished span leaves a file, so a resumed run
-does not even read its rows. Each server gets one worker, which is an actor on Ray.
+does not even read its rows. Each server starts with one worker, which is an actor on Ray. An
+address may stand for many GPUs, so the workers double while they cannot keep their servers busy.
 """
 
 import logging
@@ -36,6 +37,7 @@ SPAN_ROWS = 256
 # A worker has this many spans at once, so that it fills a server even if the parts have few rows.
 OPEN_SPANS = 128
 MIN_ROWS_FOR_RAY = 10_000  # For fewer rows, a second worker does not justify starting Ray.
+IDLE_REPORTS = 10  # More workers start once a server was idle in this many reports in a row.
 MAX_CRASHES = 2  # Ray repeats a span this often if its worker dies.
 REPORT_S = 1.0
 CLOSE_S = 60.0
@@ -70,8 +72,9 @@ def ask_servers(job: Job, row_counts: Mapping[int, int], costs: RunCosts) -> Non
         num_workers = _count_ask_workers(job, operator, num_rows)
         spans = _list_open_spans(job, index, row_counts, ceil_div(num_rows, num_workers))
         if spans:
-            with _start_workers(job, index, operator, min(num_workers, len(spans))) as workers:
-                _run_spans(job, operator, spans, workers, costs)
+            with _open_pool(job, index, operator) as start_worker:
+                workers = [start_worker() for _ in range(min(num_workers, len(spans)))]
+                _run_spans(job, operator, spans, workers, start_worker, costs)
 
 
 def require_engines(table: str, operator: RequestParameters) -> None:
@@ -95,6 +98,15 @@ def _count_ask_workers(job: Job, operator: RequestParameters, num_rows: int) -> 
     return count_workers(f"phase {table}", wanted, num_cpus=1, num_gpus=0) if uses_ray() else 1
 
 
+def _count_more_workers(job: Job, operator: RequestParameters, num_workers: int) -> int:
+    """Return how many workers to add for an idle server. A limit that the user has set holds."""
+    has_limit = job.phase.pool.workers or operator.concurrency < RequestParameters.concurrency
+    if has_limit or operator.engine == "vllm" or not uses_ray():
+        return 0
+    table = job.phase.table
+    return count_workers(f"phase {table}", 2 * num_workers, num_cpus=1, num_gpus=0) - num_workers
+
+
 def _list_open_spans(
     job: Job, index: int, row_counts: Mapping[int, int], max_rows: int
 ) -> list[Span]:
@@ -109,20 +121,25 @@ def _list_open_spans(
 
 
 @contextmanager
-def _start_workers(
-    job: Job, index: int, operator: RequestParameters, num_workers: int
-) -> Iterator[list[Worker]]:
-    """Yield one worker in this process, or ``num_workers`` actors if the session uses Ray."""
+def _open_pool(job: Job, index: int, operator: RequestParameters) -> Iterator[Callable[[], Worker]]:
+    """Yield a function that starts an actor, or without Ray returns the worker in this process."""
     num_threads = OPEN_SPANS + 2  # The reports and `close` need threads too.
     if not uses_ray():
         worker = AskWorker(job, index)
         with hold_crash_marker(job), ThreadPoolExecutor(num_threads) as threads:
-            yield [lambda method, *arguments: threads.submit(getattr(worker, method), *arguments)]
+
+            def call_here(method: str, *arguments: Any) -> Future[Any]:
+                return threads.submit(getattr(worker, method), *arguments)
+
+            yield lambda: call_here
         return
 
     import ray
 
-    def connect(actor: Any) -> Worker:
+    def start_actor() -> Worker:
+        actor = actor_class.remote(reference, index)
+        actors.append(actor)
+
         def call(method: str, *arguments: Any) -> Future[Any]:
             future: Future[Any] = getattr(actor, method).remote(*arguments).future()
             return future
@@ -138,9 +155,9 @@ def _start_workers(
         max_task_retries=MAX_CRASHES,
     )
     reference = ray.put(job)
-    actors: list[Any] = [actor_class.remote(reference, index) for _ in range(num_workers)]
+    actors: list[Any] = []
     try:
-        yield list(map(connect, actors))
+        yield start_actor
     finally:
         for actor in actors:
             ray.kill(actor)
@@ -150,7 +167,8 @@ def _run_spans(
     job: Job,
     operator: RequestParameters,
     spans: Sequence[Span],
-    workers: Sequence[Worker],
+    workers: list[Worker],
+    start_worker: Callable[[], Worker],
     costs: RunCosts,
 ) -> None:
     """Keep the workers supplied with spans until all are done, and close them in any case."""
@@ -173,6 +191,11 @@ def _run_spans(
                 except _WorkerDiedError:
                     _skip_span(job, operator)
             meter.update()
+            if waiting and meter.num_idle_reports >= IDLE_REPORTS:
+                meter.num_idle_reports = 0
+                for _ in range(_count_more_workers(job, operator, len(workers))):
+                    workers.append(start_worker())
+                    meter.add_worker(workers[-1])
     finally:
         meter.close_workers(operator.gpus_per_engine)
     meter.progress.close(meter.describe_totals())
@@ -209,9 +232,17 @@ class _Meter:
         self.progress = Progress(f"{table}, requests", num_rows)
         self._costs = costs
         self._totals: Counter[str] = Counter()
-        self._pending = {worker: worker("take_report") for worker in workers}
+        self._pending: dict[Worker, Future[Report]] = {}
+        self._started_s: list[float] = []
+        self.num_idle_reports = 0  # In this many updates in a row, all workers had an idle server.
         self._latest: dict[Worker, Report] = {}
         self._updated_s = time.monotonic()
+        for worker in workers:
+            self.add_worker(worker)
+
+    def add_worker(self, worker: Worker) -> None:
+        self._pending[worker] = worker("take_report")
+        self._started_s.append(time.monotonic())
 
     def update(self) -> None:
         """Read the reports that have arrived, and request new ones, at most once per `REPORT_S`."""
@@ -225,6 +256,8 @@ class _Meter:
                 self._add(worker, future)
                 self._pending[worker] = worker("take_report")
 
+        num_idle = sum(report.has_idle_server for report in self._latest.values())
+        self.num_idle_reports = self.num_idle_reports + 1 if num_idle == len(self._pending) else 0
         num_open = sum(report.num_open for report in self._latest.values())
         waits_for = self._describe_wait()
         self.progress.note = f"  {self.describe_totals()}, {waits_for or f'{num_open:,} open'}"
@@ -242,7 +275,7 @@ class _Meter:
             if future.done():
                 self._add(worker, future)
         self.progress.done = min(self._totals["rows"], self.progress.total)
-        worker_s = (time.monotonic() - self.progress.started_s) * len(closing)
+        worker_s = sum(time.monotonic() - started_s for started_s in self._started_s)
         self._costs.add_amounts({"reserved_cpu_s": worker_s, "gpu_s": worker_s * gpus_per_worker})
 
     def describe_totals(self) -> str:

@@ -35,6 +35,10 @@ _OTHER_LANGUAGES = (
     "  This threshold suits English. In our test, it rejected 4 of 12 true texts in other "
     "languages: see docs/guides/crawls.md"
 )
+_UNCHECKED = {
+    "language": "the encoder cannot judge its language",
+    "ocr": "the OCR cannot read their page",
+}
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")
 _RETRY = "run `nextscale workspace retry`"
@@ -343,7 +347,7 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
 
 
 def _answer_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
-    """Yield a note for each reason why generated texts are unusable."""
+    """Yield a note for each reason why generated texts are unchecked or unusable."""
     if not any(map(asks_model, recipe.endpoints)):
         return
     captions = load_record(subset.storage, Tables.CAPTIONS.of(recipe.dataset))
@@ -360,6 +364,15 @@ def _answer_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
             ") WHERE len(checks) > 0 GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT ?",
             [MAX_REASONS],
         ).fetchall()
+        unchecked = con.execute(
+            f"SELECT unchecked, count(*) FROM {scan(subset.storage, captions)} "
+            "WHERE unchecked IS NOT NULL AND len(checks) = 0 GROUP BY 1 ORDER BY 1"
+        ).fetchall()
+    for reason, count in unchecked:
+        yield (
+            f"{subset.format(subset.estimate(count))} samples of {recipe.dataset} keep a text that "
+            f"is unchecked, because {_UNCHECKED[reason]}{_estimated(subset)}"
+        )
     for check, count, num_given in rows:
         given = f", and {subset.format(subset.estimate(num_given))} keep their given caption"
         yield (

@@ -68,7 +68,7 @@ transitions:
     caption_prompt: caption_clip.txt
     between_frames: false          # `true` adds texts between the frames. Small models invent them.
   pool: {unit_rows: 16}
-  rules: [{name: bad_text, keep: "len(checks) = 0"}]           # Rejects loops, refusals and markup.
+  rules: [{name: bad_text, keep: "len(checks) = 0"}]           # Rejects clips with a bad caption.
 documents: {level: 256}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {}

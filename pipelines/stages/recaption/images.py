@@ -79,7 +79,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     needs_crops = has_model and probe.crop_bars
     scores = score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
-    caption_scores = _find_caption_scores(recipe)
+    caption_scores = find_caption_scores(recipe)
     text_columns = {"caption", "metadata", *map(str.lower, caption_scores)}
     text_conditions = conditions_on_texts(recipe.decide.rules, curated.decisions, text_columns)
     text_conditions += (condition,) if condition else ()
@@ -125,7 +125,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     return replace(phase, operators=operators, spec={"operators": with_probe})
 
 
-def _find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:
+def find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:
     """Return the score columns that are computed from a sample's caption, even indirectly."""
     names = {"caption"}
     for operator in recipe.listed_operators:

@@ -278,7 +278,8 @@ def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> 
         # `read_examples` exports the files of "image" segments, so the video gets this kind.
         segments.append({"kind": "image", "image": data, "width": width, "height": height})
         for transition in clip["transitions"] or ():
-            segments.append({"kind": "text", "text": transition["text"]})
+            if transition["text"] is not None:
+                segments.append({"kind": "text", "text": transition["text"]})
         yield clip | {"segments": [segment | {"sample_id": sample_id} for segment in segments]}
 
 

@@ -19,7 +19,7 @@ from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answerer import find_histories
 from nextscale.operators.vlm.answers import failure
 from nextscale.operators.vlm.caption_style import GIVEN
-from nextscale.operators.vlm.cleaning import clean_description
+from nextscale.operators.vlm.cleaning import clean_description, clean_verbatim
 from nextscale.operators.vlm.stored_answers import select_answers
 from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -66,6 +66,16 @@ def has_bad_answers(storage: Storage, phase: PhaseSpec) -> bool:
     return any(_read_bad_texts(storage, path) for path in (record.paths() if record else ()))
 
 
+def count_bad_rows(storage: Storage, record: TableRecord) -> int:
+    """Return the rows of a table of captions that have no error, but a text that fails a check."""
+    return sum(parallel_map(_count_in_part, ((storage, path) for path in record.paths())))
+
+
+def _count_in_part(storage: Storage, path: str) -> int:
+    rows = storage.read_table(path, ["sample_id", "error"]).filter(pc.field("error").is_null())
+    return len(_read_bad_texts(storage, path).keys() & set(rows["sample_id"].to_pylist()))
+
+
 def _read_bad_texts(storage: Storage, path: str) -> dict[str, set[str]]:
     """Return the generated texts that fail a check in a part, by the id of their sample."""
     rows = storage.read_table(path)
@@ -77,7 +87,7 @@ def _read_bad_texts(storage: Storage, path: str) -> dict[str, set[str]]:
 
 def _bad_texts(row: Mapping[str, Any]) -> Iterator[str]:
     items = [item for name in _TEXT_LISTS for item in row.get(name) or ()]
-    # The checks of a clip include those of its transitions, and its bad caption is in `variants`.
+    # All bad answers for a clip are in its `variants`.
     if row["model"] and "transitions" not in row:
         items.append(row)
     for item in items:
@@ -103,7 +113,11 @@ def _discard_in_parts(job: Job, numbers: list[int]) -> None:
             answers = select_answers(find_histories(stored, asked))
             for question, sample_id in asked:
                 answer = answers.get(question.key)
-                if answer and clean_description(answer.text) in bad_texts[sample_id]:
+                # Each style cleans its answers in one of these ways.
+                texts = (
+                    clean(answer.text) for clean in (clean_description, clean_verbatim) if answer
+                )
+                if not bad_texts[sample_id].isdisjoint(texts):
                     bad_keys.add(question.key)
         stored.discard(bad_keys)
 

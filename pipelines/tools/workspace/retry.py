@@ -40,6 +40,7 @@ from nextscale.pipelines.run import (
 from nextscale.pipelines.stages.context import Run, Step
 from nextscale.pipelines.tools.workspace.bad_answers import (
     BAD_ANSWER,
+    count_bad_rows,
     discard_bad_answers,
     has_bad_answers,
 )
@@ -107,10 +108,16 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
 
         if isinstance(table, Phase):
             table = replace(table, operators=tuple(map(_without_early_stop, table.operators)))
+        # A row that fails a check again has no error, and must still not count as recovered.
+        has_answers = _has_generated_texts(table)
+        before = stored(storage, table) if has_answers else None
+        num_bad = count_bad_rows(storage, before) if before else 0
         costs = RunCosts()
         record = materialize(storage, table, choice, costs)
         tried = int(costs.amounts["rows_retried"])
         recovered = int(costs.amounts["rows_recovered"])
+        if tried and has_answers:
+            recovered -= min(recovered, max(0, count_bad_rows(storage, record) - num_bad))
         if tried:
             outcomes.append(RetryCounts(table.table, tried, recovered))
             logger.info(f"  {outcomes[-1]}")
@@ -136,9 +143,14 @@ def _without_early_stop(operator: Operator) -> Operator:
 def _may_ask_again(table: Table, choice: Retry) -> TypeGuard[Phase]:
     """Return whether a table has texts of a model, and ``choice`` selects their bad answers."""
     is_chosen = choice.mask(pa.chunked_array([[BAD_ANSWER]], ERROR_TYPE))[0].as_py()
+    return bool(is_chosen) and _has_generated_texts(table)
+
+
+def _has_generated_texts(table: Table) -> bool:
+    """Return whether a table has captions or transitions that a model writes."""
     if not isinstance(table, Phase) or not Tables.CAPTIONS.includes(table.table):
         return False
-    return bool(is_chosen and any(map(asks_model, table.operators)))
+    return any(map(asks_model, table.operators))
 
 
 def check_choice(recipe: Recipe, choice: Retry) -> None:

@@ -26,7 +26,9 @@ def describe_server(url: str) -> tuple[tuple[str, ...], str]:
     lines = [f"base_url: {json.dumps(url)}"]
     models = list_models(endpoint)
     # The key is only sent to a server that asks for one.
-    needs_key = isinstance(models, EndpointError) and models.type in ("http_401", "http_403")
+    # Without a database, LiteLLM 1.108 answers a request that has no key with the status 500.
+    key_errors = ("http_401", "http_403", "http_500")
+    needs_key = isinstance(models, EndpointError) and models.type in key_errors
     if needs_key and os.environ.get(API_KEY_VARIABLE):
         lines.append(f"api_key_env: {API_KEY_VARIABLE}")
         models = list_models(Endpoint(base_url=url, api_key_env=API_KEY_VARIABLE))

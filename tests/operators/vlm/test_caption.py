@@ -7,6 +7,7 @@ import io
 import pickle
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import numpy as np
 import pyarrow as pa
@@ -150,7 +151,7 @@ def test_the_endpoint_receives_the_prompt_the_settings_and_a_downscaled_jpeg(
     sizes = set()
     for request in chat_server.requests:
         message = request.pop("messages")[0]
-        assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": 7}
+        assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": ANY}
         image, text = message["content"]
         assert text == {"type": "text", "text": (PROMPTS / "describe.txt").read_text().strip()}
 

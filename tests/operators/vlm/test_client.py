@@ -15,7 +15,7 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.vlm import client
 from nextscale.operators.vlm.caption import Caption
-from nextscale.operators.vlm.chat_completions import probe_request, read_completion
+from nextscale.operators.vlm.chat_completions import chat_request, read_completion
 from nextscale.operators.vlm.client import Client, Request, send_all
 from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
 from nextscale.operators.vlm.request import Question
@@ -26,7 +26,7 @@ from tests.simulated_server import SimulatedServer
 
 REQUEST = {"model": "seer", "messages": [{"role": "user", "content": "What is it?"}]}
 HARBOUR = Answer("A quiet grey harbour.", 5, "stop", 7)
-PROBE = probe_request(Question("", (draw_image(0),), {}))
+PROBE = chat_request(Question("", (draw_image(0),), {}))
 
 
 def chat(text: str = "What is it?") -> Request[Answer]:

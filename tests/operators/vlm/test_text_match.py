@@ -1,9 +1,11 @@
 """Generated texts are compared with their images by the real SigLIP 2."""
 
+import io
 import json
 
 import pyarrow as pa
 import pytest
+from PIL import Image
 
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
@@ -68,3 +70,47 @@ def test_transitions_and_the_free_texts_of_a_judge_are_compared_too(answering, p
         texts[:] = [json.dumps({"reasons": "None.", "scene": f"Sure! {text}"})]
         [row] = judge(coffee(photos, [None])).select(["scene", "error"]).to_pylist()
         assert (row["scene"] or row["error"]["type"]) == (checks[0] if checks else TRUE)
+
+
+def test_a_true_last_sentence_does_not_carry_a_wrong_caption(answering, photos):
+    settings, texts = answering
+    grey = io.BytesIO()
+    Image.open(photos / "coffee.png").convert("L").save(grey, "PNG")
+    columns = {"bytes": pa.array([grey.getvalue()], pa.large_binary()), "caption": [""]}
+    caption = Caption(**settings)
+    batch = caption.encoder(Probe()(pa.table(columns | {"error": pa.nulls(1, ERROR_TYPE)})))
+
+    ending = (
+        " The light is even, and the tones run from black through grey to white, without any "
+        "colour. The image is a black and white photograph."
+    )
+    true = f"{TRUE} The coffee has a light crema. The saucer stands on a table of wooden boards."
+    wrong = f"{WRONG} A fisherman rows across the bay. Three sailing boats lie at a stone pier."
+    for start, checks in ((true, []), (wrong, ["mismatch"])):
+        texts[:] = [start + ending]
+        assert caption(batch)["checks"].to_pylist() == [checks]
+
+
+@pytest.mark.parametrize(
+    ("text", "dropped"),
+    [
+        ("It slowly turns to the left and then comes to rest.", None),
+        ("The camera pans to the right.", None),
+        ("It looks like the two pictures were not attached to your message.", "no_content"),
+    ],
+)
+def test_a_transition_need_not_name_its_subject_but_needs_content(answering, photos, text, dropped):
+    settings, texts = answering
+    texts[:] = [text]
+    frame = (photos / "coffee.png").read_bytes()
+    [row] = Transitions(**settings)(rows([clip(frame, frame)], ["A cup."])).to_pylist()
+    assert [each["text"] for each in row["transitions"]] == ([] if dropped else [text])
+    assert [each["checks"] for each in row["variants"] or ()] == ([[dropped]] if dropped else [])
+
+
+def test_a_language_that_the_encoder_cannot_judge_stays_unchecked(answering, photos):
+    settings, texts = answering
+    texts[:] = ["สุนัขสีน้ำตาลวิ่งเล่นอยู่บนหิมะในป่าสนยามเช้า"]  # A dog plays in the snow.
+    caption = Caption(**settings)
+    [row] = caption(caption.encoder(coffee(photos, [None]))).to_pylist()
+    assert (row["checks"], row["unchecked"]) == ([], "language")

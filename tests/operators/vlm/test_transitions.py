@@ -6,6 +6,7 @@ import io
 import pickle
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import numpy as np
 import pyarrow as pa
@@ -17,6 +18,7 @@ from nextscale.infra.image.pixels import decode, encode_jpeg, to_struct
 from nextscale.infra.schema import CANDIDATE, CAPTIONS, ERROR_TYPE
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.video.clip_document import ClipDocument
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.prompt import read_prompt
 from nextscale.operators.vlm.shown import SHORT_SIDE
@@ -146,7 +148,7 @@ def test_the_endpoint_receives_two_labelled_frames_and_the_prompt(server: Any) -
     result = transitions(batch)
     [request] = server.requests
     [message] = request.pop("messages")
-    assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": 7}
+    assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": ANY}
     first_label, first_image, second_label, second_image, question = message["content"]
     # The clip starts at 599 s, and its frames are at 600 s and 602.5 s.
     assert first_label["text"] == "First frame, 1.0 s into the clip:"
@@ -262,7 +264,7 @@ def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) ->
     assert result["variants"][1].as_py()[0]["checks"] == ["truncated"]
 
 
-def test_the_checks_of_a_clip_combine_the_checks_of_its_transitions(server: Any) -> None:
+def test_a_bad_transition_costs_its_clip_no_other_text(server: Any) -> None:
     refusal = "I'm sorry, but I can't help with that."
 
     # The width of a pair's first frame selects a refusal, a truncated or an empty answer.
@@ -276,20 +278,34 @@ def test_the_checks_of_a_clip_combine_the_checks_of_its_transitions(server: Any)
         clip(frame(0, 33), frame(0, 34)),
     ]
     result = endpoint(server)(rows(clips, ["Cup.", "A cup on a table."]))
-    # As with captions, a refusal is an answer and not an error. Rules can reject it later.
+    # As with captions, a refusal is an answer and not an error.
     assert error_types(result) == [None, None]
-    assert texts(result) == [[refusal, "The cup falls and", "", SAID], [SAID]]
-    transition_checks = [transition["checks"] for transition in result["transitions"][0].as_py()]
-    assert transition_checks == [["refusal"], ["truncated"], ["empty"], []]
-    assert result["checks"].to_pylist() == [["refusal", "truncated", "empty"], []]
+    assert texts(result) == [[None, None, None, SAID], [SAID]]
+    assert dropped_checks(result) == [[["refusal"], ["truncated"], ["empty"]], []]
+    assert result["checks"].to_pylist() == [[], []]
+
+    ids = pa.array(["a", "b"])
+    documents = ClipDocument()(result.append_column("doc_id", ids))
+    kinds = [segment["kind"] for segment in documents["segments"][0].as_py()]
+    assert kinds == ["text", *["image"] * 4, "text", "image"]
+
+
+def dropped_checks(result: pa.Table) -> list[list[list[str]]]:
+    return [[text["checks"] for text in row or ()] for row in result["variants"].to_pylist()]
+
+
+def test_an_answer_that_repeats_the_label_of_a_frame_is_dropped(server: Any) -> None:
+    server.default = lambda body: server.answer("The first frame, 5.8 s into the clip:")
+    batch = rows([clip(frame(0), frame(1))], ["A white cup stands on a wooden table."])
+    assert dropped_checks(endpoint(server)(batch)) == [[["echo"]]]
 
 
 def test_a_transition_in_another_language_fails_the_language_check(server: Any) -> None:
     pytest.importorskip("py3langid")
     server.default = lambda body: server.answer("Der Becher rutscht über den Tisch nach links.")
     batch = rows([clip(frame(0), frame(1))], ["A white cup stands on a wooden table."])
-    assert endpoint(server, language="en")(batch)["checks"].to_pylist() == [["language"]]
-    assert endpoint(server)(batch)["checks"].to_pylist() == [[]]
+    assert dropped_checks(endpoint(server, language="en")(batch)) == [[["language"]]]
+    assert dropped_checks(endpoint(server)(batch)) == [[]]
 
 
 @pytest.mark.integration
@@ -421,7 +437,7 @@ def test_values_of_the_sample_are_inserted_into_the_prompt(server: Any) -> None:
     # A value that is cut to `max_value_characters` is noted in the checks.
     truncating = endpoint(server, prompt=prompt, max_value_characters=5)
     result = truncating(rows(clips[:1], metadata='{"title": "Metropolis"}'))
-    assert result["checks"].to_pylist() == [["value_cut"]]
+    assert dropped_checks(result) == [[["value_cut"]]]
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def accept_two_images(request):
         (reason, {}, r"uses all \d+ tokens for reasoning.*enable_thinking: false"),
         (lambda _: (404, b"?"), {"model": "x"}, f"model `x`: set `model` to one of {MODEL}"),
         (lambda _: (401, b"no"), {}, r"\(HTTP 401: no\). Set `api_key_env`"),
-        (lambda _: (503, b"Loading"), {}, "Wait until the server has loaded"),
+        (lambda _: (503, b"Loading"), {"wait_s": 0.2}, "Wait until the server has loaded"),
         (lambda _: (500, b"image input is not supported"), {}, "HTTP 500: image input.*images"),
     ],
 )

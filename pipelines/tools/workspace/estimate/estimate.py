@@ -428,7 +428,7 @@ def _measure_rows(rows: pa.Table, file_bytes: int) -> dict[str, Floats]:
     measured["failed"] = np.array([type_ not in (None, *REJECTIONS) for type_ in types])
 
     if "prompt_hash" in rows.column_names:  # The table contains answers of a VLM.
-        # The variants of a clip only have a dropped caption, which its totals include.
+        # The variants of a clip only have dropped texts, which its totals include.
         has_variants = "transitions" not in rows.column_names
         columns = {"variants", *VLM_NUMBERS.values()} & set(rows.column_names)
         answers_per_row = []

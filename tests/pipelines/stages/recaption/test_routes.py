@@ -113,3 +113,14 @@ def test_the_recipe_for_understanding_routes_text_and_names(server, photos, sigl
     }
     assert any("Monday to Friday" in prompt and "our shop" in prompt for prompt in prompts)
     assert any("Eileen Collins" in prompt for prompt in prompts)
+
+
+@pytest.mark.integration
+def test_the_recipe_for_understanding_needs_no_alt_text_at_all(server, photos, siglip2):
+    url, _ = server
+    Path("data/chelsea.png").write_bytes((photos / "chelsea.png").read_bytes())
+    changes = {"sources.captioned.kind": "folder", "sources.captioned.path": "data"}
+    changes |= {"captions.operator.base_url": url, "captions.operator.min_match": None}
+    dataset = nextscale.open("understanding", changes | {"encoder.model": siglip2})
+    dataset.curate()
+    assert dataset.sql("SELECT style FROM captions")["style"].tolist() == ["described"]
