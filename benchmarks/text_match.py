@@ -27,7 +27,7 @@ from nextscale.operators.vlm.answers import needs_encoder, to_variant
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.caption_style import FilledStyle, Style, fill_styles
 from nextscale.operators.vlm.stored_answers import Answer
-from nextscale.operators.vlm.transitions import TRANSITION_MARGIN, names_subject
+from nextscale.operators.vlm.transitions import SUBJECTLESS_MARGIN, TRANSITION_MARGIN, names_subject
 
 TEXTS = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text())
 HELD_OUT = yaml.safe_load(Path(__file__).with_name("text_match_held_out.yaml").read_text())
@@ -59,6 +59,10 @@ def read_image(path):
     return decode(Path(path).read_bytes(), 512).rgb
 
 
+def select_present(assets, folder, by_name):
+    return {name: value for name, value in by_name.items() if Path(assets, folder, name).exists()}
+
+
 def check(filled: FilledStyle, text: str, features) -> dict:
     """Apply all checks to an answer, as the operators do."""
     variant = to_variant(filled, Answer(text, None, "stop"), language=None)
@@ -67,7 +71,7 @@ def check(filled: FilledStyle, text: str, features) -> dict:
 
     min_match = None if "unchecked" in variant else Caption.min_match
     if filled is TRANSITION:
-        min_match = min_match - TRANSITION_MARGIN if names_subject(variant["text"]) else None
+        min_match -= TRANSITION_MARGIN + SUBJECTLESS_MARGIN * (not names_subject(variant["text"]))
     ids = text_match.tokenize_answers(ENCODER, [variant["text"]])
     [scores] = text_match.score_tokenized(ENCODER, ids, [features])
     return variant | text_match.judge_text(ENCODER, variant["text"], scores, min_match)
@@ -116,7 +120,7 @@ def report_captions(name, images, captions, others):
 def report_transitions(name, assets, texts):
     videos = []
     cases = []
-    for video, transitions in texts["transitions"].items():
+    for video, transitions in select_present(assets, "videos", texts["transitions"]).items():
         times_s = [time_s for *pair, _ in transitions for time_s in pair]
         frames = read_frames(Path(assets, "videos", video), times_s)
         pairs = [[frames[first_s], frames[second_s]] for first_s, second_s, _ in transitions]
@@ -157,11 +161,13 @@ def report_pages(path):
 
 
 def main(assets, captions_file=None, pages_file=None):
-    images = [read_image(Path(assets, "images", name)) for name in TEXTS["captions"]]
-    report_captions("chosen: captions", images, TEXTS["captions"].values(), TEXTS["others"])
+    captions = select_present(assets, "images", TEXTS["captions"])
+    images = [read_image(Path(assets, "images", name)) for name in captions]
+    report_captions("chosen: captions", images, captions.values(), TEXTS["others"])
     report_transitions("chosen: transitions", assets, TEXTS)
     report_transitions("transitions", assets, HELD_OUT)
-    for language, captions in HELD_OUT["languages"].items():
+    for language, by_name in HELD_OUT["languages"].items():
+        captions = select_present(assets, "images", by_name)
         images = [read_image(Path(assets, "images", name)) for name in captions]
         report_captions(language, images, captions.values(), ())
     if captions_file:

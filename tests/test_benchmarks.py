@@ -204,7 +204,7 @@ CASES = {
         "stored_answers 8", r"first run +8 requests(?s:.*)moved files +0 requests"
     ),
     "text_match": Case(
-        "text_match <decoder_assets> <tiny_encoder>", r"long captions, COCO: \d of 1 rejected"
+        "text_match <decoder_assets>", r"captions, true: \d of 1 accepted", needs=("siglip2",)
     ),
     "training_work": Case(
         "training_work --models 1.5B --layers 1",
@@ -219,6 +219,7 @@ CASES = {
 }
 WITHOUT_CASE = {
     "large_workspace": "It only builds the inputs of `forget` and `looking`.",
+    "mix_audit": "tests/pipelines/test_mix_audit.py runs the same audits with fewer images.",
     "cuda_training": "It compiles for minutes. tests/null_gpu/training.py runs both measurements.",
 }
 

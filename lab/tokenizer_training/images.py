@@ -206,8 +206,10 @@ def split(
     names = (name.as_py() for name in images.names)
 
     def is_held_out(name: str) -> bool:
-        draw = uniform(Purpose.TOKENIZER_VALIDATION, name, seed)
-        return fnmatch(name, pattern) and draw < fraction
+        # Files keep the split of the bundled tokenizer. Resampling never draws for their names.
+        is_file_name = "." in name
+        purpose = Purpose.RESAMPLING if is_file_name else Purpose.TOKENIZER_VALIDATION
+        return fnmatch(name, pattern) and uniform(purpose, name, seed) < fraction
 
     held_out = np.array([is_held_out(name) for name in names], bool)
     return images.where(~held_out), images.where(held_out)

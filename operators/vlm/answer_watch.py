@@ -11,6 +11,7 @@ from textwrap import shorten
 from typing import NamedTuple
 
 from nextscale.infra.errors import UnusableAnswersError
+from nextscale.operators.vlm.caption_checks import misses_image
 from nextscale.operators.vlm.endpoint import is_refusal
 
 # A block has a tenth of the questions so far, within these limits. A long run thus tolerates a
@@ -89,7 +90,7 @@ class AnswerWatch:
         """Count an unusable answer. Raises UnusableAnswersError if its block has too many."""
         # A source may have a whole shard of images that a working model refuses.
         is_refused = "refusal" in answer.checks or any(map(is_refusal, answer.checks))
-        if is_refused and self.num_usable >= MIN_USABLE:
+        if is_refused and not misses_image(answer.text) and self.num_usable >= MIN_USABLE:
             return
         block.unusable.append(answer)
         if len(block.unusable) <= self.max_unusable * block.size:

@@ -241,7 +241,7 @@ def to_variant(
     if not isinstance(answer, Answer):
         return variant | {"error": answer}
 
-    text = filled.style.clean(answer.text)
+    text = filled.clean(answer.text)
     if filled.style.is_transcription and not can_compare(text, filled.ocr_text):
         variant["unchecked"] = "ocr"
     return variant | {

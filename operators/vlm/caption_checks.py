@@ -35,7 +35,7 @@ from functools import lru_cache
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.text.language import load_identifier
-from nextscale.operators.vlm.cleaning import find_talk, offers_more
+from nextscale.operators.vlm.cleaning import find_talk
 
 MIN_CHARACTERS = 12
 MAX_CHARACTERS = 4_000
@@ -56,6 +56,7 @@ _STEM_LETTERS = 4
 _REFUSAL = re.compile(
     r"(i['’]?m (very )?(sorry|unable)|i am (very )?(sorry|unable)|sorry,|i apologi[sz]e"
     r"|i (can['’]?t|cannot|can not|won['’]?t|will not) (assist|help|describe|identify|provide|see)"
+    r"|i (can['’]?t|cannot|could not|couldn['’]?t) (read|make out) (the|this|any) (page|text|image)"
     r"|as an ai\b|as a (large )?language model"
     r"|es tut mir leid|(je suis )?désolée?,|lo siento,|mi dispiace,|desculpe,|(很?抱歉|对不起)[,，]"
     r"|申し訳(ありません|ございません)|죄송(합니다|하지만))",
@@ -138,7 +139,7 @@ def failed_checks(
     if is_verbatim:
         has_markup = re.search(_CONTROL, text) is not None
         is_repeated = _is_repeated(" ".join(re.findall(r"[^\W_]+", text)), _MIN_DISTINCT_IN_PAGE)
-        has_talk = offers_more(text)
+        has_talk = False
     else:
         has_markup = (_GIVEN_MARKUP if is_given else _MARKUP).search(text) is not None
         is_repeated = _is_repeated(text, _MIN_DISTINCT)
@@ -169,6 +170,11 @@ def check_language(language: str) -> None:
     known = load_identifier().labels
     if language not in known:
         raise ConfigError(f"`language` is {language!r}: choose one of {', '.join(known)}")
+
+
+def misses_image(text: str) -> bool:
+    """Return whether an answer says that its request has no image."""
+    return _NO_IMAGE.search(text) is not None
 
 
 def _is_shorter(text: str, length: int) -> bool:

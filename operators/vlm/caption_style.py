@@ -79,12 +79,6 @@ class Style:
     def is_verbatim(self) -> bool:
         return self.is_transcription if self.verbatim is None else self.verbatim
 
-    def clean(self, answer: str) -> str:
-        """Return the text of an answer as documents get it."""
-        if self.is_given:  # Given captions may also have been written by a model.
-            return clean_answer(answer)
-        return clean_verbatim(answer) if self.is_verbatim else clean_description(answer)
-
     @property
     def reads(self) -> tuple[str, ...]:
         """Columns with the values that this style needs."""
@@ -124,6 +118,14 @@ class FilledStyle(NamedTuple):
     is_cut: bool = False  # Whether a value in the prompt had to be truncated.
     weight: float = 1.0  # How often this caption is used, relative to the image's other captions.
     ocr_text: str | None = None  # For a transcription, this is the text that the OCR is sure of.
+
+    def clean(self, answer: str) -> str:
+        """Return the text of an answer as documents get it."""
+        if self.style.is_given:  # Given captions may also have been written by a model.
+            return clean_answer(answer)
+        if self.style.is_verbatim:
+            return clean_verbatim(answer, self.ocr_text)
+        return clean_description(answer)
 
     def failed_checks(
         self, text: str, finish_reason: str | None, language: str | None

@@ -43,7 +43,8 @@ def read_completion(body: Any, latency_s: float, *, with_probabilities: bool = F
     """
     try:
         choice = body["choices"][0]
-        message = choice["message"]
+        is_filtered = choice.get("finish_reason") == "content_filter"
+        message = (choice.get("message") or {}) if is_filtered else choice["message"]
         text = _join_parts(message.get("content")) or message.get("refusal") or ""
         # JSON may contain lone surrogates, which a UTF-8 column cannot store.
         text = text.encode("utf-8", "replace").decode("utf-8")

@@ -2,6 +2,8 @@
 
 import re
 
+from nextscale.operators.vlm.ocr_agreement import is_on_page
+
 _START_OF_REASONING = re.compile(
     r"<(?:seed:)?think(?:ing)?>|\[THINK\]|◁think▷|<\|channel\|?>(?:analysis|thought)"
 )
@@ -54,11 +56,14 @@ _TALK = re.compile(
     re.IGNORECASE,
 )
 _ABOUT_TRANSCRIPTION = re.compile(
-    r"transcri|translat|extract|format|summar|the (image|picture|text|table)", re.IGNORECASE
+    r"transcri|translat|extract|format|summar|the (image|picture|text|table)|anything else"
+    r"|(this|that) helps",
+    re.IGNORECASE,
 )
 _ANNOUNCEMENT = re.compile(
-    r"\A((sure|okay|certainly|of course)[,.!]\s+)?(here(['’]s| is)|below is) (the|an?|my) "
-    r"(\w+ ){0,2}(transcription|description|text)\b[^\n.:]{0,80}[.:]\s+",
+    r"\A((sure|certainly|of course)[,.!]\s+(I can help with that[.!]\s+)?)?"
+    r"((here(['’]s| is)|below is) ((the|an?|my) (\w+ ){0,2}(transcription|description|text)"
+    r"|what the (image|picture|page))\b[^\n.:]{0,80}[.:]\s+)?",
     re.IGNORECASE,
 )
 _MAX_CLOSING_CHARACTERS = 400
@@ -105,17 +110,15 @@ def clean_description(text: str) -> str:
     return content or text
 
 
-def clean_verbatim(text: str) -> str:
-    """Return an answer that may quote any text. It only loses a line that announces it."""
+def clean_verbatim(text: str, ocr_text: str | None) -> str:
+    """Return an answer that may quote any text. It only loses what speaks of the answer itself."""
     text = clean_answer(text)
-    return _ANNOUNCEMENT.sub("", text) or text
-
-
-def offers_more(text: str) -> bool:
-    """Return whether a verbatim answer ends by talking about itself, which a page would not do."""
-    _, _, last_paragraph = text.rpartition("\n\n")
-    start = find_talk(last_paragraph)
-    return start is not None and _ABOUT_TRANSCRIPTION.search(last_paragraph, start) is not None
+    content = _ANNOUNCEMENT.sub("", text, count=1)
+    start, _, closing = content.rpartition("\n\n")
+    is_offer = find_talk(closing) == 0 and _ABOUT_TRANSCRIPTION.search(closing) is not None
+    if is_offer and len(closing) <= _MAX_CLOSING_CHARACTERS and not is_on_page(closing, ocr_text):
+        content = start.rstrip()
+    return content or text
 
 
 def find_talk(text: str) -> int | None:

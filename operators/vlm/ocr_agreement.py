@@ -25,7 +25,8 @@ _KNOWN_LETTER = re.compile(rf"[a-z\u00c0-\u024f{_WITHOUT_SPACES}]")
 
 def reliable_ocr_text(row: Mapping[str, Any]) -> str | None:
     """Return a row's ``ocr_text``, or None if its ``ocr_score`` is low."""
-    return row["ocr_text"] if (row["ocr_score"] or 0) >= MIN_OCR_SCORE else None
+    score = float(row["ocr_score"] or 0)  # Recipes pass the scores for prompts as texts.
+    return row["ocr_text"] if score >= MIN_OCR_SCORE else None
 
 
 def can_compare(text: str, ocr_text: str | None) -> bool:
@@ -51,12 +52,18 @@ def disagrees_with_ocr(text: str, ocr_text: str | None) -> bool:
     return len(words & found) < needed
 
 
+def is_on_page(line: str, ocr_text: str | None) -> bool:
+    """Return whether the OCR has found most words of a line."""
+    words = _split_words(line)
+    return 2 * len(words & _split_words(ocr_text or "")) > len(words)
+
+
 def _split_words(text: str) -> set[str]:
     text = _normalize(text)
     return {*_WORD.findall(text), *_PAIR.findall(text)}
 
 
 def _normalize(text: str) -> str:
-    """Return a text in lower case and without accents, which the OCR often misses."""
+    """Return a text in lower case, and without accents or separators of digits, which vary."""
     decomposed = unicodedata.normalize("NFKD", text.casefold())
-    return re.sub("[\u0300-\u036f]", "", decomposed)
+    return re.sub(r"[\u0300-\u036f]|(?<=\d)[,.](?=\d)", "", decomposed)

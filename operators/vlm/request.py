@@ -319,7 +319,7 @@ class RequestParameters(Endpoint):
         """Build a request for a text about images, whose answer gets the checks of a caption."""
 
         def check(answer: Answer) -> list[str]:
-            text = filled.style.clean(answer.text)
+            text = filled.clean(answer.text)
             return filled.failed_checks(text, answer.finish_reason, self.language)
 
         question = self.question(filled.style, filled.text, images, labels)

@@ -54,10 +54,10 @@ TRANSITIONS = column(
 MIN_CAPTION_CHARACTERS = len("A cat.")  # The usual minimum would drop good short captions.
 # A transition names less of its frames than a caption, so its limit is this much lower.
 TRANSITION_MARGIN = 0.035
-# An encoder of still images cannot judge a sentence that starts like this.
+SUBJECTLESS_MARGIN = 0.04  # The limit is lower again for a sentence that may only speak of motion.
 _WITHOUT_SUBJECT = re.compile(
     r"(it|he|she|they|both|(some|every|no)(one|thing|body)"
-    r"|the (camera|view|scene|shot|frame|picture|image|light))\b",
+    r"|the (view|scene|shot|frame|picture|image|light)|.*\b[ck][aá]m[aeé]ra)\b",
     re.IGNORECASE,
 )
 _LABEL_END = " s into the clip"  # Small models repeat the label of a frame.
@@ -271,7 +271,9 @@ class Transitions(RequestParameters):
 
         def limit_for(text: str, question: Question) -> float | None:
             is_caption = plan.caption is not None and question is plan.caption.question
-            return question.min_match if is_caption or names_subject(text) else None
+            if question.min_match is None or is_caption or names_subject(text):
+                return question.min_match
+            return question.min_match - SUBJECTLESS_MARGIN
 
         return [
             _Comparison(text, limit_for(text["text"], question), *inputs)

@@ -194,7 +194,7 @@ def _suggest_fix(endpoint: Endpoint, model: str, request: Request[T], error: End
         return "Wait until the server has loaded its model, or check your quota"
     if error.type == "timeout":
         return "Raise `timeout_s`, or check the server's log"
-    field_fix = _suggest_other_field(request, error)
+    field_fix = _suggest_other_field(endpoint, request, error)
     if field_fix:
         return field_fix
     if isinstance(models, list) and models and model not in models and not is_transient(error.type):
@@ -215,15 +215,21 @@ def _suggest_fix(endpoint: Endpoint, model: str, request: Request[T], error: End
     return "Check the server's log"
 
 
-def _suggest_other_field(request: Request[T], error: EndpointError) -> str | None:
+def _suggest_other_field(
+    endpoint: Endpoint, request: Request[T], error: EndpointError
+) -> str | None:
     """Return what to do about the first field of a request that its error names, if any."""
     fields = set(request.body or ()) - {"model", "messages", "prompt"}
     words = re.findall(r"\w+", error.message)
     name = next((word for word in words if word in fields), None)
+    if not isinstance(endpoint, RequestParameters):
+        return name and f"Change or remove `{name}`"
     if name is None:
-        return None
-    if "messages" not in (request.body or ()):
-        return f"Change or remove `{name}`"
+        return "Remove `system`" if endpoint.system and "system" in words else None
+    if name in endpoint.rename.values():
+        return f"Remove `{name}` from `rename`"
+    if name in ("logprobs", "top_logprobs"):
+        return "Set `logprobs: false`"
     limits = (word for word in words if re.fullmatch(r"max_\w*tokens", word) and word != name)
     other_name = next(limits, None) if name == "max_tokens" else None
     if other_name:

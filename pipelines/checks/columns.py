@@ -52,7 +52,7 @@ def _check_image_rules(recipe: ImageRecipe) -> None:
     _check_caption_rules(recipe, columns, caption_schema(caption_scorers(recipe)))
 
     for place, names in (
-        ("captions: a prompt", prompt_scores(recipe)),
+        ("captions: a prompt or a transcription", prompt_scores(recipe)),
         ("documents.text", text_scores(recipe)),
     ):
         for name in names:

@@ -37,7 +37,7 @@ _OTHER_LANGUAGES = (
 )
 _UNCHECKED = {
     "language": "the encoder cannot judge its language",
-    "ocr": "the OCR cannot read their page",
+    "ocr": "the OCR cannot read their page or their script",
 }
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")

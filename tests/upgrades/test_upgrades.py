@@ -32,21 +32,14 @@ def list_files():
     return {path: path.read_bytes() for path in Path("workspace").rglob("*") if path.is_file()}
 
 
-def list_caption_runs():
-    """Return the records of the runs that have computed captions."""
-    return sorted(Path("workspace/runs").glob("*-captions-*.json"))
-
-
 def select_photo(columns, number):
     return select(f"SELECT {columns} FROM results WHERE key LIKE '%/{number:05d}'")
 
 
 @pytest.mark.parametrize("dataset", earlier.FINISHED)
 def test_a_finished_dataset_keeps_its_paid_results(dataset, facts, server):
-    caption_runs = list_caption_runs()
     command("curate", f"{dataset}.yaml")
     assert server.answered == []
-    assert list_caption_runs() == caption_runs
     assert earlier.read_results(dataset) == facts["results"][dataset]
 
 

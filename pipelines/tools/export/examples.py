@@ -278,8 +278,7 @@ def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> 
         # `read_examples` exports the files of "image" segments, so the video gets this kind.
         segments.append({"kind": "image", "image": data, "width": width, "height": height})
         for transition in clip["transitions"] or ():
-            if transition["text"] is not None:
-                segments.append({"kind": "text", "text": transition["text"]})
+            segments.append({"kind": "text", "text": transition["text"]})
         yield clip | {"segments": [segment | {"sample_id": sample_id} for segment in segments]}
 
 
@@ -300,7 +299,7 @@ def _content(example: str, task: str, segments: list[Row]) -> Row:
         # A text before the video is its caption. The others describe changes between its frames.
         transitions = [segment["text"] for segment in texts]
         has_caption = segments[0]["kind"] == "text"
-        caption = transitions.pop(0) if has_caption else " ".join(transitions)
+        caption = transitions.pop(0) if has_caption else " ".join(filter(None, transitions))
         return values | {"caption": caption, "transitions": transitions}
     if not texts:
         return values | {"caption": "", SEVERAL: [], WEIGHTS: []}

@@ -95,7 +95,8 @@ def test_a_true_last_sentence_does_not_carry_a_wrong_caption(answering, photos):
     ("text", "dropped"),
     [
         ("It slowly turns to the left and then comes to rest.", None),
-        ("The camera pans to the right.", None),
+        ("Slowly, the camera pans to the right.", None),
+        ("The scene changes to a red bus that drives through London at night.", "mismatch"),
         ("It looks like the two pictures were not attached to your message.", "no_content"),
     ],
 )

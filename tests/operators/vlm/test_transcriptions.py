@@ -55,12 +55,28 @@ def test_a_transcription_loses_nothing(answer):
         ("It needs more time.", BREAD, ["unread"]),
         ('It reads "A Roman legion had about five thousand soldiers."', BREAD, ["unread"]),
         ("A notice reads: 明年夏季，海边将建设新的火车站。", CHINESE, ["unread"]),
-        (f"{BREAD}\n\nLet me know if you need a translation.", BREAD, ["talk"]),
+        ("Sales rise from 1,520 to 2,466.", "Sales 1520 2466 Cost 1310", []),
+        ("I could not read the page. It may be about bread, flour and water.", BREAD, ["refusal"]),
     ],
 )
 def test_a_transcription_needs_the_words_of_the_ocr(answer, ocr_text, checks):
     variant = check(answer, ocr_text)
     assert (variant["checks"], variant.get("unchecked")) == (checks, None)
+
+
+@pytest.mark.parametrize(
+    ("opening", "closing"),
+    [
+        ("Sure! ", "Let me know if you need anything else!"),
+        ("Certainly! Here's what the image shows:\n\n", "I hope this helps!"),
+        ("Sure, I can help with that. ", "Would you like me to summarize it?"),
+    ],
+)
+def test_talk_around_a_transcription_is_removed_unless_the_page_has_it(opening, closing):
+    answer = f"{opening}{BREAD}\n\n{closing}"
+    assert check(answer, BREAD)["text"] == BREAD
+    variant = check(answer, f"{BREAD} {closing}")
+    assert (variant["text"], variant["checks"]) == (f"{BREAD}\n\n{closing}", [])
 
 
 @pytest.mark.parametrize(

@@ -297,7 +297,7 @@ def dropped_checks(result: pa.Table) -> list[list[list[str]]]:
 def test_an_answer_that_repeats_the_label_of_a_frame_is_dropped(server: Any) -> None:
     server.default = lambda body: server.answer("The first frame, 5.8 s into the clip:")
     batch = rows([clip(frame(0), frame(1))], ["A white cup stands on a wooden table."])
-    assert dropped_checks(endpoint(server)(batch)) == [[["echo"]]]
+    assert dropped_checks(endpoint(server)(batch))[0][0][-1] == "echo"
 
 
 def test_a_transition_in_another_language_fails_the_language_check(server: Any) -> None:

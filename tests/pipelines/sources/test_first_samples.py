@@ -91,7 +91,7 @@ def test_the_check_suggests_columns_if_no_row_has_a_text(put, workspace):
 
 
 def test_captions_are_required_only_if_the_recipe_reads_them(tmp_path):
-    def is_checked(*operators, text="{text}", engine="given"):
+    def is_checked(*operators, text="{text}", engine="given", rules=()):
         endpoint = {"base_url": "http://x", "model": "m"} if engine == "openai" else {}
         return reads_given_captions(
             ImageRecipe(
@@ -101,6 +101,7 @@ def test_captions_are_required_only_if_the_recipe_reads_them(tmp_path):
                 scores=(ScoreGroup(name="a", operators=operators),),
                 captions=Captions(operator=Caption(engine=engine, **endpoint)),
                 documents=ImageDocuments(text=(text,)),
+                decide={"rules": [{"name": "a", "keep": keep} for keep in rules]},
             )
         )
 
@@ -109,5 +110,7 @@ def test_captions_are_required_only_if_the_recipe_reads_them(tmp_path):
     assert is_checked(Clarity())
     assert not is_checked(Clarity(), text="{ocr_text}")
     assert not is_checked(Clarity(), engine="openai")
-    # This score reads the source's caption, even if a model writes the text.
-    assert is_checked(CaptionSimilarity(ImageFeatures("ViT-B-32")), engine="openai")
+    # If a model writes the text, a score of the source's caption only counts in a rule.
+    similarity = CaptionSimilarity(ImageFeatures("ViT-B-32"))
+    assert not is_checked(similarity, engine="openai")
+    assert is_checked(similarity, engine="openai", rules=["caption_similarity > 0.1"])

@@ -165,6 +165,17 @@ def test_a_shard_of_refused_images_only_stops_a_model_that_has_never_worked(refu
     assert count_generated() == 30
 
 
+def test_a_server_that_stops_passing_the_images_stops_the_run():
+    blind = "I'm sorry, but I cannot see any image. Please attach it."
+    with chat_server(
+        lambda body: (200, completion(blind if number_of(body) >= 30 else TEXT))
+    ) as url:
+        write_tar("pool/1.tar", range(30))
+        command("curate", write_recipe(url))
+        write_tar("pool/2.tar", range(30, 160))
+        assert "passes the images" in command("curate", "pool.yaml", status=2)
+
+
 def test_a_retry_samples_another_answer_and_only_counts_gains():
     seeds = []
 
