@@ -64,6 +64,6 @@ def _split_words(text: str) -> set[str]:
 
 
 def _normalize(text: str) -> str:
-    """Return a text in lower case, and without accents or separators of digits, which vary."""
+    """Return a text in lower case, and without accents or separators of thousands, which vary."""
     decomposed = unicodedata.normalize("NFKD", text.casefold())
-    return re.sub(r"[\u0300-\u036f]|(?<=\d)[,.](?=\d)", "", decomposed)
+    return re.sub(r"[\u0300-\u036f]|(?<=\d),(?=\d{3}\b)", "", decomposed)

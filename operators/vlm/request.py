@@ -324,7 +324,8 @@ class RequestParameters(Endpoint):
 
         question = self.question(filled.style, filled.text, images, labels)
         is_compared = self.match_encoder is not None and not filled.style.is_transcription
-        return replace(question, check=check, min_match=self.min_match if is_compared else None)
+        min_match = self.min_match if is_compared else None
+        return replace(question, check=check, clean=filled.clean, min_match=min_match)
 
     def prompt_hash(self, style: Style) -> str:
         """Return a hash of a style's unfilled prompt and the model settings, for provenance."""
@@ -363,6 +364,8 @@ class Question:
     choices: tuple[str, ...] = ()
     # Returns the checks that an answer fails, apart from the comparison with the images.
     check: Callable[[Answer], list[str]] = field(default=lambda answer: [], compare=False)
+    # Converts an answer to the text that a table stores.
+    clean: Callable[[str], str] = field(default=str.strip, compare=False)
     min_match: float | None = None  # If this is set, the answer is compared with the images.
     system: str = ""
     short_side: int = SHORT_SIDE  # Larger images are reduced to this many pixels.

@@ -19,7 +19,6 @@ from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answerer import find_histories
 from nextscale.operators.vlm.answers import failure
 from nextscale.operators.vlm.caption_style import GIVEN
-from nextscale.operators.vlm.cleaning import clean_description, clean_verbatim
 from nextscale.operators.vlm.stored_answers import select_answers
 from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -113,11 +112,7 @@ def _discard_in_parts(job: Job, numbers: list[int]) -> None:
             answers = select_answers(find_histories(stored, asked))
             for question, sample_id in asked:
                 answer = answers.get(question.key)
-                # Each style cleans its answers in one of these ways.
-                texts = (
-                    clean(answer.text) for clean in (clean_description, clean_verbatim) if answer
-                )
-                if not bad_texts[sample_id].isdisjoint(texts):
+                if answer and question.clean(answer.text) in bad_texts[sample_id]:
                     bad_keys.add(question.key)
         stored.discard(bad_keys)
 

@@ -61,11 +61,10 @@ def test_transitions_and_the_free_texts_of_a_judge_are_compared_too(answering, p
     judge = Judge(**settings, prompt="scene (text): Describe the scene.")
     for text, checks in ((TRUE, []), (WRONG, ["mismatch"]), (NO_DESCRIPTION, ["mismatch"])):
         texts[:] = [text]
-        # The clip stays in any case, because a true text about motion alone may not match.
         [row] = Transitions(**settings)(clips).to_pylist()
         assert (row["text"], row["checks"]) == ("A cup.", [])
         assert [each["text"] for each in row["transitions"]] == ([] if checks else [text])
-        assert [each["checks"] for each in row["variants"] or ()] == ([checks] if checks else [])
+        assert [each["text"] for each in row["variants"] or ()] == ([text] if checks else [])
 
         texts[:] = [json.dumps({"reasons": "None.", "scene": f"Sure! {text}"})]
         [row] = judge(coffee(photos, [None])).select(["scene", "error"]).to_pylist()

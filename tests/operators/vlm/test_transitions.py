@@ -490,11 +490,11 @@ def test_transformers_serve_describes_transitions_between_frames(qwen: tuple[str
     transitions = Transitions(engine="openai", base_url=base_url, model=model, max_tokens=16)
     result = transitions(rows(clips, ["Three images."] * 4))
     assert error_types(result) == [None] * 4
-    clip_texts = texts(result)
-    assert [len(items or ()) for items in clip_texts] == [2, 1, 1, 0]
-    distinct = {text for items in clip_texts for text in items or ()}
-    assert len(distinct) == 4
-    first_transitions = result["transitions"][0].as_py()
+    # The answers are truncated, so they do not become transitions.
+    answers = [row or [] for row in result["variants"].to_pylist()]
+    assert list(map(len, answers)) == [2, 1, 1, 0]
+    assert len({answer["text"] for row in answers for answer in row}) == 4
+    first_transitions = answers[0]
     assert [transition["num_tokens"] for transition in first_transitions] == [16, 16]
 
     # The prompt has more tokens than with one image, so the second image is counted too.

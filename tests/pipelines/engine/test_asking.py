@@ -293,7 +293,7 @@ def test_an_answer_that_the_server_has_broken_off_is_not_used(tmp_path, model, s
     dataset = nextscale.open(write_recipe(tmp_path, server.url, 2))
     dataset.curate()
     rows = dataset.sql("SELECT reason, caption FROM results ORDER BY key").fillna("")
-    assert rows["reason"].tolist() == ["caption:bad_response", ""]
+    assert rows["reason"].tolist() == ["caption:disconnected", ""]
     assert rows["caption"][1] == "Our picture 1"
 
 
@@ -378,7 +378,13 @@ def test_an_address_that_another_node_cannot_reach_stops_the_run_before_any_work
 ):
     # Both nodes are on this machine, so the server vanishes after the driver's trial instead.
     server.restart_s = 1e6
-    server.draw_fault = lambda request: "restart" if request["max_tokens"] == 1 else None
+    requests = []
+
+    def vanish_at_repeat(request):  # The other node repeats the first request of the trial.
+        requests.append(request)
+        return "restart" if requests.count(requests[0]) > 1 else None
+
+    server.draw_fault = vanish_at_repeat
     recipe = write_recipe(tmp_path, server.url.replace("127.0.0.1", "localhost"), 2, wait_s=1)
     with pytest.raises(ConfigError, match=r"on the node .*localhost is that node itself"):
         nextscale.open(recipe).curate()

@@ -26,6 +26,10 @@ def server():
 
     def respond(request):
         prompts.append(request["messages"][-1]["content"][-1]["text"])
+        if "Monday to Friday" in prompts[-1]:
+            return 200, completion(
+                "A sign reads: Opening hours, Monday to Friday from nine to five"
+            )
         return 200, completion("A pattern of many small squares.")
 
     with chat_server(respond) as url:

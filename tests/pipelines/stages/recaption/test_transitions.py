@@ -494,22 +494,14 @@ def test_hostile_answers_are_treated_as_plain_text(clips: Clips, endpoint: Any) 
     texts = {s["text"] for row in document_rows for s in row["segments"] or () if s["text"]}
     # The texts are stored unchanged, except for lone surrogates and surrounding spaces.
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
-    # An empty answer fails the document.
-    [failed_document] = [
-        row for row in document_rows if row["error"] and row["error"]["type"] == "no_text"
-    ]
-    [caption] = [
-        row
-        for part in rows_of(clips.storage, captions)
-        for row in part
-        if row["sample_id"] == failed_document["sample_ids"][0]
-    ]
-    assert caption["error"] is None
-    assert "empty" in caption["checks"]
-    # Only the answers for this clip, which has at most three transitions, may be missing.
-    lost_texts = {transition["text"] for transition in caption["transitions"]}
-    assert expected - lost_texts <= texts
-    assert len(expected & texts) >= len(HOSTILE) - 4
+    # An answer that fails a check is only left out.
+    caption_rows = [row for part in rows_of(clips.storage, captions) for row in part]
+    dropped = {
+        text["text"]: text["checks"] for row in caption_rows for text in row["variants"] or ()
+    }
+    assert dropped[""] == ["empty"]
+    assert expected - texts == dropped.keys()
+    assert all(row["error"]["type"] != "no_text" for row in document_rows if row["error"])
 
 
 def test_captions_that_do_not_match_the_frames_raise_an_assertion_error(clips: Clips) -> None:
