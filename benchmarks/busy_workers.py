@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
@@ -48,7 +49,7 @@ class NumberedRows:
 
 
 @dataclass(frozen=True)
-class Sleep:
+class Sleep(Operator):
     """Sleep for each row, and record when and where."""
 
     reads: ClassVar[tuple[str, ...]] = ("id", "error")

@@ -38,6 +38,7 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.engine.table import materialize
@@ -52,7 +53,7 @@ CODES = nextscale.ExtractCodes(tokenizer=Mosaic(), level=LEVEL)
 
 
 @dataclass(frozen=True)
-class StrongestColour:
+class StrongestColour(Operator):
     """Stands for the network that assigns topics."""
 
     reads: ClassVar = ("image",)

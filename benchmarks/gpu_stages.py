@@ -32,6 +32,7 @@ from skimage import data
 from nextscale.infra.cluster import session
 from nextscale.infra.image.pixels import decode, images_of, resize_crop
 from nextscale.operators.models.thresholds import SIGLIP2
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import run
@@ -43,7 +44,7 @@ from nextscale.pipelines.tools.commands.cli import show_messages
 
 
 @dataclass(frozen=True)
-class Device:
+class Device(Operator):
     reads = ("image",)
     writes = pa.schema([("mean", pa.float32())])
     needs_device = True
@@ -52,9 +53,6 @@ class Device:
     log: str
     device_s: float  # per image
     prepare_s: float = 0.0
-
-    def __call__(self, batch):
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch):
         time.sleep(self.prepare_s * len(batch))

@@ -10,10 +10,11 @@ from typing import ClassVar
 import pyarrow as pa
 
 import nextscale
+from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class Brightness:
+class Brightness(Operator):
     """Write ``brightness``, the mean of all pixels from 0 to 1."""
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")

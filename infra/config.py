@@ -363,7 +363,7 @@ def _check_choices(section: Any, where: str) -> None:
 def _build_plugin(value: Any, plugin: Plugin, where: str) -> Any:
     """Create the plugin that a recipe names, as in ``clarity`` or ``{use: clarity, ...}``."""
     if hasattr(value, plugin.method) and not isinstance(value, type):
-        return value  # A Python caller has already created the object.
+        return plugin.complete(value)  # A Python caller has already created the object.
     parameters = {"use": value} if isinstance(value, str) else value
     if not isinstance(parameters, Mapping) or not isinstance(parameters.get("use"), str):
         raise WrongValueError(where, value, "expected a name, or `use: name` and parameters")
@@ -378,7 +378,7 @@ def _build_plugin(value: Any, plugin: Plugin, where: str) -> Any:
     # A plain function is wrapped in a class, which receives the function's import path.
     if class_ is plugin.function_class:
         arguments["function"] = name
-    return build(class_, arguments, where)
+    return plugin.complete(build(class_, arguments, where))
 
 
 def _dotted_key(place: str, key: object) -> str:

@@ -67,6 +67,14 @@ class Plugin:
             )
         return definition
 
+    def is_named_after_file(self, class_: type) -> bool:
+        """Return whether a dataclass of a built-in module is the one that recipes may name."""
+        return self.method in vars(class_)
+
+    def complete(self, value: Any) -> Any:
+        """Return the object to use for one that a recipe or a caller has created."""
+        return value
+
     def names(self) -> list[str]:
         """Return the short names of all built-in classes. Imports every module of the package."""
         names = []
@@ -94,7 +102,7 @@ class Plugin:
         )
 
     def _classes(self, module_name: str) -> list[type]:
-        """Return the dataclasses of a built-in module that define ``method``, not inherit it."""
+        """Return the dataclasses of a built-in module that recipes may name."""
         module = importlib.import_module(_list_modules(self.package)[module_name])
         return [
             value
@@ -102,8 +110,8 @@ class Plugin:
             if isinstance(value, type)
             and value.__module__ == module.__name__
             and value is not self.function_class
-            and self.method in vars(value)
             and is_dataclass(value)
+            and self.is_named_after_file(value)
         ]
 
 

@@ -1,4 +1,4 @@
-"""The operator protocol, and the functions with which a phase checks and calls operators.
+"""The base class of operators, and the functions with which a phase checks and calls operators.
 
 An operator receives a batch of rows as an Arrow table, and returns it with additional columns. All
 built-in operators follow these rules:
@@ -15,9 +15,10 @@ built-in operators follow these rules:
   (`infra.draws`), and networks run on padded batches (`models.fixed_batches`).
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
-from typing import Annotated, Any, ClassVar, Protocol, TypeVar
+from functools import cache
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, TypeVar, runtime_checkable
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -27,83 +28,221 @@ from nextscale.infra.loaded_code import source_of
 from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
 from nextscale.infra.schema import REPLACED_PIXELS, column, digest
-from nextscale.operators.models.image_features import ImageFeatures
+
+if TYPE_CHECKING:
+    from builtins import property as default
+
+    from nextscale.operators.models.image_features import ImageFeatures
+else:
+
+    class default:  # noqa: N801
+        """A read-only property that a subclass may also replace by a field of a dataclass."""
+
+        def __init__(self, compute):
+            self._compute = compute
+            self.__doc__ = compute.__doc__
+
+        def __get__(self, instance, owner=None):
+            if instance is None:  # A dataclass would take this object for its field's default.
+                raise AttributeError(self._compute.__name__)
+            return self._compute(instance)
+
 
 T = TypeVar("T")
+Code = type | Callable[..., Any]
 
 
-class Operator(Protocol):
+class Operator:
     """Adds columns to a batch. It keeps all rows in their order, and never raises for a bad row.
 
-    Implement it as a frozen dataclass whose fields are the parameters. ``reads`` names the input
-    columns, and ``writes`` is the schema of the new columns. A row that cannot be processed gets
-    nulls, and optionally an ``error``. An operator may also define any of the `OptionalAttributes`.
+    Derive a frozen dataclass whose fields are the parameters, and define ``writes`` and
+    ``__call__``. A row that cannot be processed gets nulls, and optionally an ``error``. Each other
+    attribute has a default, which a class variable, a field or a property may replace.
+
+    An operator with a network defines `preprocess` and `infer` instead of ``__call__``, and
+    optionally `postprocess`. If there are GPUs, only `infer` runs in their workers. For a network
+    that scores an image, `ImageModel` does all of this.
     """
 
-    @property
-    def reads(self) -> tuple[str, ...]: ...
-    @property
-    def writes(self) -> pa.Schema: ...
-    def __call__(self, batch: pa.Table, /) -> pa.Table: ...
+    @default
+    def reads(self) -> tuple[str, ...]:
+        """The input columns. A custom operator sees no others, besides the id and the error."""
+        return ("image", "error")
 
+    @default
+    def writes(self) -> pa.Schema:
+        """The new columns."""
+        return pa.schema([])
 
-class OptionalAttributes(Operator, Protocol):
-    """Attributes that an operator may define as class variables, fields or properties."""
+    @default
+    def version(self) -> int | None:
+        """Increase it whenever results change, including through a new default of a parameter.
 
-    # Increase the version whenever results change, including through a new default. A custom
-    # operator without a version is recomputed whenever its module's source code changes.
-    version: int
-    # Hash of anything besides the fields that determines results, such as weights. Default: none.
-    identity: str
-    # Parameters that do not change the results, such as timeouts. Default: none.
-    not_in_output: tuple[str, ...]
-    # The image encoder whose features the operator reads. It runs first, and only once for all
-    # operators with an equal encoder. Default: none.
-    encoder: ImageFeatures | None
-    # Whether an `encoder` field that is None receives this encoder of the recipe. Default: always.
-    takes_encoder: Callable[[ImageFeatures], bool]
-    # The smallest short side, in pixels, that the operator needs. Smaller images decode faster.
-    # Default: no additional downscaling.
-    enough_pixels: int
-    # Whether the operator detects something that must not be in any image of a clip, pair or page.
-    # The highest score then counts. Default: True for custom operators that write a number.
-    is_detector: bool
-    # The modalities whose `bytes` the operator can read, such as ("text",). Default: all.
-    modalities: tuple[str, ...]
-    # Whether the operator queries a model whose answers should be stored. Default: False.
-    asks_model: bool
-    # Optional packages that the operator imports lazily. A run checks them first. Default: none.
-    packages: tuple[str, ...]
-    # If True, the operator gets a GPU if the session has one. If False, it never runs in a GPU
-    # worker. By default, it runs in a GPU worker if its pool sets `num_gpus`.
-    needs_device: bool
-    # Whether the operator calls a server. Its pool then has one worker by default. Default: False.
-    sends_requests: bool
-    # GB that the weights take in a CPU worker, which limits the number of workers. Default: 0.
-    memory_gb: float
-    # The columns that `preprocess` needs, if it can run before the others exist. Default: `reads`.
-    preprocess_reads: tuple[str, ...]
-
-    def preprocess(self, batch: pa.Table) -> Iterable[Any]:
-        """Return the model's input for each row, such as resized pixels. Runs on CPU workers."""
-
-    def infer(self, batch: pa.Table, inputs: Iterable[Any]) -> pa.Table:
-        """Run the model on the ``inputs`` from `preprocess`, and append the new columns.
-
-        The batch no longer contains media. The input of a failed row is None.
+        Without it, a custom operator is recomputed whenever its module's source code changes.
         """
+        return None
 
-    def forward(self, inputs: Sequence[Any]) -> Sequence[Any]:
-        """Only run the model, and return each row's output.
+    @default
+    def identity(self) -> str | None:
+        """A hash of anything besides the fields that determines results, such as weights."""
+        return None
 
-        A built-in operator with much work after its model has this and `postprocess`, not `infer`.
+    @default
+    def not_in_output(self) -> tuple[str, ...]:
+        """The parameters that do not change the results, such as timeouts."""
+        return ()
+
+    @default
+    def encoder(self) -> "ImageFeatures | None":
+        """The image encoder whose features the operator reads. Equal encoders only run once."""
+        return None
+
+    @default
+    def enough_pixels(self) -> int | None:
+        """The smallest short side that the operator needs. Smaller images decode faster."""
+        return None
+
+    @default
+    def is_detector(self) -> bool | None:
+        """Whether the operator finds something that must not be in any image of a sample.
+
+        The highest score then counts. With None, this holds for custom operators with a number.
         """
+        return None
 
-    def postprocess(self, batch: pa.Table, outputs: Sequence[Any]) -> pa.Table:
-        """Append the new columns, given the ``outputs`` of `forward`. Runs on CPU workers."""
+    @default
+    def modalities(self) -> tuple[str, ...]:
+        """The modalities whose ``bytes`` the operator can read, such as ("text",). Empty: all."""
+        return ()
+
+    @default
+    def packages(self) -> tuple[str, ...]:
+        """The optional packages that the operator imports lazily. A run checks them first."""
+        return ()
+
+    @default
+    def needs_device(self) -> bool | None:
+        """Whether the operator gets a GPU if there is one. With None, its pool decides."""
+        return None if is_custom(self) else False
+
+    @default
+    def device(self) -> str:
+        """Where the network runs: cpu, cuda, cuda:N, mps, or auto to prefer cuda."""
+        return "auto"
+
+    @default
+    def memory_gb(self) -> float:
+        """The memory that the weights take in a CPU worker, which limits the number of workers."""
+        return 0.0
+
+    @default
+    def asks_model(self) -> bool:
+        """Whether the operator queries a model whose answers are stored in the workspace."""
+        return False
+
+    @default
+    def asks_server(self) -> bool:
+        """Whether a server answers the `questions`, in a pass before the operator runs."""
+        return False
+
+    @default
+    def sends_requests(self) -> bool:
+        """Whether the operator calls a server. Its pool then has one worker by default."""
+        return False
+
+    @default
+    def preprocess_reads(self) -> tuple[str, ...]:
+        """The columns that `preprocess` needs, if it can run before the others exist."""
+        return self.reads
+
+    @default
+    def is_divided(self) -> bool:
+        """Whether the engine may call the three steps in place of ``__call__``."""
+        if type(self).preprocess is Operator.preprocess:
+            return False
+        # A subclass that only replaces `__call__` would be skipped by the steps that it inherits.
+        bases = type(self).__mro__
+        return "infer" in next(
+            vars(base) for base in bases if {"infer", "__call__"} & {*vars(base)}
+        )
+
+    @default
+    def wrapped(self) -> "Operator | None":
+        """The operator that an adapter runs, for example on each frame."""
+        return None
+
+    @default
+    def code(self) -> tuple[Code, ...]:
+        """The classes and functions that implement the operator, which workers must import."""
+        return (type(self),)
+
+    def __call__(self, batch: pa.Table, /) -> pa.Table:
+        """Return the batch with the new columns."""
+        return self.postprocess(batch, self.infer(batch, self.preprocess(batch)))
+
+    def preprocess(self, batch: pa.Table, /) -> Iterable[Any]:
+        """Return the network's input for each row, such as resized pixels. Runs on CPUs."""
+        raise NotImplementedError("define `__call__`, or `preprocess` and `infer`")
+
+    def infer(self, batch: pa.Table, inputs: Any, /) -> Any:
+        """Run the network on the ``inputs`` from `preprocess`. The input of a failed row is None.
+
+        The batch no longer contains media. Return it with the new columns, or return a list with
+        the output of each row if the class defines `postprocess`.
+        """
+        raise NotImplementedError("define `__call__`, or `preprocess` and `infer`")
+
+    def postprocess(self, batch: pa.Table, outputs: Any, /) -> pa.Table:
+        """Return the batch with the new columns, given the ``outputs`` of `infer`. Runs on CPUs."""
+        return outputs
 
     def prepare(self) -> None:
         """Download and check the operator's models. Runs on each node before the operator does."""
+
+    def takes_encoder(self, encoder: "ImageFeatures", /) -> bool:
+        """Return whether a field ``encoder`` that is None receives this encoder of the recipe."""
+        return True
+
+    def questions(self, batch: pa.Table, /) -> list[tuple[int, Any]]:
+        """Return (row index, question) for each request that a batch needs, without asking."""
+        return []
+
+
+def with_defaults(operator: Any) -> Operator:
+    """Return an operator, or a copy with the base class if its dataclass lacks that."""
+    if isinstance(operator, Operator):
+        return operator
+    return _restore(type(operator), vars(operator))
+
+
+def _restore(class_: type, state: Mapping[str, Any]) -> Operator:
+    operator: Operator = object.__new__(_derive(class_))
+    vars(operator).update(state)
+    return operator
+
+
+@cache
+def _derive(class_: type) -> type:
+    """Return a subclass of `Operator` and ``class_``. Equal names give it the same fingerprint."""
+    namespace = {
+        "__module__": class_.__module__,
+        "__qualname__": class_.__qualname__,
+        "__reduce__": lambda operator: (_restore, (class_, vars(operator))),
+        "code": (class_,),
+    }
+    return type(class_.__name__, (class_, Operator), namespace)
+
+
+@runtime_checkable
+class _HasModels(Protocol):
+    """An operator, or one of its settings that has a network, such as the optical flow."""
+
+    def prepare(self) -> None: ...
+
+
+@runtime_checkable
+class _HasDevice(Protocol):
+    device: str
 
 
 def prepare_operators(operators: Iterable[Operator]) -> None:
@@ -116,7 +255,7 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
         ConfigError: An operator cannot be prepared. The message names it.
     """
     prepared: list[Any] = []
-    written_columns: set[str] = set()
+    features: set[str] = set()  # These columns of encoders have been written.
 
     def prepare(operator: Any) -> None:
         if operator in prepared:
@@ -126,53 +265,45 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
         if is_dataclass(operator):
             for field in fields(operator):
                 value = getattr(operator, field.name)
-                is_provided = isinstance(value, ImageFeatures) and value.column in written_columns
+                is_provided = isinstance(value, Operator) and not features.isdisjoint(
+                    value.writes.names
+                )
                 if is_dataclass(type(value)) and not is_provided:
                     prepare(value)
 
         try:
             _check_device_of(operator)
-            if hasattr(operator, "prepare"):
+            if isinstance(operator, _HasModels):
                 operator.prepare()
         except ConfigError as error:
             raise type(error)(f"operator {type(operator).__name__}: {error}") from None
 
     for operator in operators:
-        written_columns.update(operator.writes.names)
+        features.update(name for name in operator.writes.names if name.startswith("features:"))
         prepare(operator)
 
 
 def _check_device_of(operator: Any) -> None:
     """Raise ConfigError if a built-in operator names an unknown device or a missing Apple GPU."""
     is_built_in = type(operator).__module__.startswith("nextscale.operators.")
-    if is_built_in and hasattr(operator, "device"):
+    if is_built_in and isinstance(operator, _HasDevice):
         check_device(operator.device, allow_mps=True)
         if operator.device == "mps":  # In contrast, a CUDA device may exist only on other nodes.
             choose_device("mps", allow_mps=True)
 
 
-def use_encoder(operator: T, encoder: ImageFeatures | None) -> T:
+def has_encoder_field(operator: Operator) -> bool:
+    """Return whether a recipe may give an operator its encoder."""
+    return is_dataclass(operator) and "encoder" in {field.name for field in fields(operator)}
+
+
+def use_encoder(operator: T, encoder: "ImageFeatures | None") -> T:
     """Return the operator with the recipe's ``encoder``, unless it has its own or takes none."""
-    has_field = is_dataclass(operator) and "encoder" in {field.name for field in fields(operator)}
-    takes_encoder = getattr(operator, "takes_encoder", lambda _: True)
-    if encoder and has_field and takes_encoder(encoder):
-        return replace(operator, encoder=encoder_of(operator) or encoder)  # type: ignore[type-var, arg-type]
+    if not isinstance(operator, Operator) or not has_encoder_field(operator):
+        return operator
+    if encoder and operator.takes_encoder(encoder):
+        return replace(operator, encoder=operator.encoder or encoder)  # type: ignore[type-var]
     return operator
-
-
-def encoder_of(operator: Operator) -> ImageFeatures | None:
-    """Return the image encoder whose features the operator reads, if it has one."""
-    return getattr(operator, "encoder", None)
-
-
-def asks_model(operator: Operator) -> bool:
-    """Return whether the operator queries a model whose answers are stored in the workspace."""
-    return getattr(operator, "asks_model", False)
-
-
-def asks_server(operator: Operator) -> bool:
-    """Return whether a server gives the operator's answers, in a pass before the operator runs."""
-    return getattr(operator, "asks_server", False)
 
 
 def is_custom(operator: Operator) -> bool:
@@ -180,40 +311,26 @@ def is_custom(operator: Operator) -> bool:
     return not is_built_in(type(operator)) or isinstance(operator, FunctionOperator)
 
 
-def code_of(operators: Iterable[Operator]) -> Iterator[Any]:
-    """Yield the class or function that implements each operator.
-
-    For a built-in operator with a tokenizer, the tokenizer's class follows, as it may be custom.
-    """
+def code_of(operators: Iterable[Operator]) -> Iterator[Code]:
+    """Yield the classes and functions that implement the operators."""
     for operator in operators:
-        yield load(operator.function) if isinstance(operator, FunctionOperator) else type(operator)
-        if not is_custom(operator) and hasattr(operator, "tokenizer"):
-            yield type(operator.tokenizer)
+        yield from operator.code
 
 
 def needs_device(operator: Operator) -> bool | None:
-    """Return whether an operator should get a GPU, or None to leave this to its pool's settings.
-
-    The result is None for a custom operator that declares nothing, and for a model whose ``device``
-    is "cpu".
-    """
-    default = None if is_custom(operator) else False
-    declared = getattr(operator, "needs_device", default)
-    if declared and getattr(operator, "device", "") == "cpu":
-        return None
-    return declared
+    """Return whether an operator should get a GPU, or None to leave this to its pool's settings."""
+    return None if operator.needs_device and operator.device == "cpu" else operator.needs_device
 
 
-def encoders_of(operators: Iterable[Operator]) -> tuple[ImageFeatures, ...]:
+def encoders_of(operators: Iterable[Operator]) -> "tuple[ImageFeatures, ...]":
     """Return the distinct image encoders that the operators need.
 
     If encoders differ only in device or batch size, the first one is used.
     """
     encoders: dict[str, ImageFeatures] = {}
     for operator in operators:
-        encoder = encoder_of(operator)
-        if encoder:
-            encoders.setdefault(encoder.column, encoder)
+        if operator.encoder:
+            encoders.setdefault(operator.encoder.column, operator.encoder)
     return tuple(encoders.values())
 
 
@@ -224,7 +341,7 @@ def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
 
 
 @dataclass(frozen=True)
-class FunctionOperator:
+class FunctionOperator(Operator):
     """Wrap a plain function ``pa.Table -> pa.Table`` as an operator. In a recipe, write:
 
     {use: my_lab.faces:count_faces, reads: [image], columns: {num_faces: int32}}
@@ -254,6 +371,10 @@ class FunctionOperator:
         return digest(source_of(load(self.function)))
 
     @property
+    def code(self) -> tuple[Code, ...]:
+        return (load(self.function),)
+
+    @property
     def writes(self) -> pa.Schema:
         meaning = f"computed by {self.function}"
         return pa.schema(
@@ -275,8 +396,19 @@ _OTHER_SCORES = (
     "`{use: learned, name: NAME}` in a later group than `image_embedding`. For a Hub model, "
     "use `{use: image_classifier, model: HUB_ID}`."
 )
+
+
+class _OperatorPlugin(Plugin):
+    def is_named_after_file(self, class_: type) -> bool:
+        return "writes" in vars(class_)
+
+    def complete(self, value: Any) -> Operator:
+        return with_defaults(value)
+
+
 NamedOperator = Annotated[
-    Operator, Plugin("operator", "nextscale.operators", "__call__", FunctionOperator, _OTHER_SCORES)
+    Operator,
+    _OperatorPlugin("operator", "nextscale.operators", "__call__", FunctionOperator, _OTHER_SCORES),
 ]
 """The type of a recipe field that selects an operator by name or import path."""
 
@@ -291,8 +423,8 @@ def name_of(operator: Operator) -> str:
 
 def check_declaration(operator: Operator) -> None:
     """Raise ConfigError unless an operator declares its columns in ``reads`` and ``writes``."""
-    reads = getattr(operator, "reads", None)
-    writes = getattr(operator, "writes", None)
+    reads: object = operator.reads
+    writes: object = operator.writes
     if not isinstance(reads, tuple | list):
         raise ConfigError(
             f"operator {name_of(operator)}: `reads` is {reads!r}, expected a tuple of column names"
@@ -301,6 +433,12 @@ def check_declaration(operator: Operator) -> None:
         raise ConfigError(
             f"operator {name_of(operator)}: `writes` is {writes!r}, expected a pyarrow.Schema of "
             "its new columns"
+        )
+
+    if not writes:
+        raise ConfigError(
+            f"operator {name_of(operator)} has no `writes`: set it to a pyarrow.Schema of its new "
+            "columns"
         )
 
     for field in writes:
@@ -319,18 +457,28 @@ def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = No
     Args:
         operator: A built-in or custom operator. A custom one only sees its declared columns.
         batch: The rows to process.
-        inputs: The results of the operator's ``preprocess``. If given, only its ``infer`` runs.
+        inputs: The results of the operator's ``preprocess``. If given, only its later steps run.
 
     Raises:
         PluginError: A custom operator failed, or returned a table that contradicts its declaration.
             Exceptions from built-in operators are our bugs, and propagate unchanged.
     """
 
-    def call(rows: pa.Table) -> pa.Table:
-        if inputs is None:
-            return operator(rows)
-        return operator.infer(rows, inputs)  # type: ignore[attr-defined]
+    if inputs is None:
+        return _call_checked(operator, batch, operator)
+    return _call_checked(
+        operator, batch, lambda rows: operator.postprocess(rows, operator.infer(rows, inputs))
+    )
 
+
+def postprocess(operator: Operator, batch: pa.Table, outputs: Sequence[Any]) -> pa.Table:
+    """Run an operator's ``postprocess``, and check its result as `apply` does."""
+    return _call_checked(operator, batch, lambda rows: operator.postprocess(rows, outputs))
+
+
+def _call_checked(
+    operator: Operator, batch: pa.Table, call: Callable[[pa.Table], pa.Table]
+) -> pa.Table:
     if not is_custom(operator):
         return _remove_nan(call(batch), operator.writes)
 
@@ -367,30 +515,32 @@ def _suggest_fix(error: Exception, batch: pa.Table) -> str:
     return ""
 
 
-def has_two_steps(operator: Operator) -> bool:
-    """Return whether an operator divides its work into ``preprocess`` and ``infer``."""
-    if not hasattr(operator, "preprocess"):
-        return False
-    # A subclass that only replaces `__call__` would be skipped by the steps that it inherits.
-    for class_ in type(operator).__mro__:
-        if "infer" in vars(class_):
-            return getattr(operator, "has_two_steps", True)  # An adapter depends on its operator.
-        if "__call__" in vars(class_):
-            break
-    return False
+def preprocess(operator: Operator, batch: pa.Table) -> list[Any]:
+    """Return the network's input for each row. Raises PluginError if a custom operator fails."""
+    return _compute_each_row(operator, batch, operator.preprocess)
 
 
-def preprocess(operator: Any, batch: pa.Table) -> list[Any]:
-    """Run an operator's ``preprocess``, and return the model input for each row.
+def infer(operator: Operator, batch: pa.Table, inputs: Sequence[Any]) -> list[Any]:
+    """Return each row's output for `postprocess`. Raises PluginError as `preprocess` does."""
+    return _compute_each_row(operator, batch, lambda rows: operator.infer(rows, inputs))
 
-    Raises PluginError if a custom operator fails.
-    """
+
+def _compute_each_row(
+    operator: Operator, batch: pa.Table, call: Callable[[pa.Table], Iterable[Any]]
+) -> list[Any]:
     if not is_custom(operator):
-        return list(operator.preprocess(batch))
+        return list(call(batch))
+    name = name_of(operator)
     try:
-        return list(operator.preprocess(_select_declared_columns(operator, batch)))
+        values = list(call(_select_declared_columns(operator, batch)))
     except Exception as error:
-        raise wrap_error(f"operator {name_of(operator)}", error) from error
+        raise wrap_error(f"operator {name}", error) from error
+    if len(values) != len(batch):
+        raise PluginError(
+            f"operator {name} returned {len(values)} values for {len(batch)} rows: return one for "
+            "each row, and None for a failed one"
+        )
+    return values
 
 
 def _select_declared_columns(operator: Operator, batch: pa.Table) -> pa.Table:

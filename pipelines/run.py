@@ -24,7 +24,6 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table, stage_of
 from nextscale.infra.tables.records import TableRecord, hide_table
 from nextscale.infra.user_errors import explain_errors
-from nextscale.operators.operator import asks_model
 from nextscale.pipelines import conversations, edits, images, texts, videos, web_pages
 from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.checks.endpoints import check_cluster, check_endpoints, prepare_models
@@ -166,7 +165,7 @@ def _check_level(recipe: Recipe, plan: RunPlan, steps: Sequence[Step]) -> None:
     A run that only curates continues, because smaller images can still be exported. It gets a
     warning now if it pays a model, and otherwise in its summary.
     """
-    is_expensive = "tokenize" in steps or any(map(asks_model, recipe.endpoints))
+    is_expensive = "tokenize" in steps or any(operator.asks_model for operator in recipe.endpoints)
     if recipe.tokenize is None or not is_expensive:
         return
     problem = describe_small_images(recipe, plan.listings, plan.outdated)

@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[1]
 MAY_IMPORT = {
     "infra": set(),
     "operators": {"infra"},
-    "tokenize_offline": {"infra"},
+    "tokenize_offline": {"operators", "infra"},
     "packing": {"infra"},
     "trainer": {"packing", "infra"},
     "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},

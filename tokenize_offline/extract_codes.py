@@ -26,6 +26,7 @@ from nextscale.infra.schema import CHOICES, TOKENS, digest
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import Schedule, parse_schedule
 from nextscale.infra.sequence.segments import STORED_COUNTS, Counts
+from nextscale.operators.operator import Code, Operator
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.correction import Batch, Correction, draw_noise
 from nextscale.tokenize_offline.protocol import (
@@ -73,7 +74,7 @@ class Converted(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ExtractCodes:
+class ExtractCodes(Operator):
     """Replace the segments of documents by token segments, and count their tokens.
 
     A stored image is downsampled to ``level`` by averaging. If it is smaller, the document fails
@@ -157,6 +158,10 @@ class ExtractCodes:
     @property
     def packages(self) -> tuple[str, ...]:
         return getattr(self.tokenizer, "packages", ())
+
+    @property
+    def code(self) -> tuple[Code, ...]:
+        return (type(self), type(self.tokenizer))
 
     @property
     def memory_gb(self) -> float:
@@ -246,9 +251,6 @@ class ExtractCodes:
         """Pickle the fields without loaded models, plus the tokenizer id that workers verify."""
         state = {field.name: getattr(self, field.name) for field in fields(self)}
         return state | {"_id_on_driver": vars(self).get("_id_on_driver") or self.tokenizer_id}
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Iterator[Converted | dict[str, str] | None]:
         """Tokenize the texts, decode the images and draw their noise, which needs no GPU.

@@ -366,8 +366,9 @@ def _describe_dataclass(value: Any, *, with_defaults: bool) -> dict[str, Any]:
             described[parameter.name] = item
 
     for attribute in ("version", "identity"):
-        if hasattr(value, attribute):
-            described[attribute] = getattr(value, attribute)
+        item = getattr(value, attribute, None)
+        if item is not None:
+            described[attribute] = item
 
     class_ = type(value)
     if is_built_in(class_):

@@ -25,7 +25,6 @@ from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.operator import (
     apply,
-    encoder_of,
     is_custom,
     needs_device,
     prepare_operators,
@@ -129,7 +128,7 @@ def _use_device(operator: Any, device: str) -> Any:
     if is_custom(operator):
         return operator
 
-    encoder = encoder_of(operator)
+    encoder = operator.encoder
     if encoder:
         return replace(operator, encoder=_use_device(encoder, device))
     is_auto = needs_device(operator) and getattr(operator, "device", "") == "auto"

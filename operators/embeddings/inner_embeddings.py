@@ -11,6 +11,7 @@ import pyarrow as pa
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct, to_struct
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.operators.models.image_features import ImageFeatures, require_encoder
+from nextscale.operators.operator import Operator
 
 EMBEDDINGS = "embeddings"
 PLACES = "embedding_places"
@@ -21,7 +22,7 @@ _Images = tuple[list[float], list[Any]]  # The places of a sample's images, and 
 
 
 @dataclass(frozen=True)
-class InnerEmbeddings:
+class InnerEmbeddings(Operator):
     """Write an embedding and a position for each readable image inside a clip or document.
 
     Raises ConfigError (from ``prepare``) without a model.
@@ -49,13 +50,6 @@ class InnerEmbeddings:
     def prepare(self) -> None:
         require_encoder(self.model)
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        """Append two parallel lists per sample: its images' embeddings, and their places.
-
-        A place is a frame's timestamp in seconds, or an image's index in its page.
-        """
-        return self.infer(batch, self.preprocess(batch))
-
     def preprocess(self, batch: pa.Table) -> Iterator[_Images]:
         """Yield each sample's places and the encoder's inputs, decoding one sample at a time."""
         model = require_encoder(self.model)
@@ -67,7 +61,10 @@ class InnerEmbeddings:
             yield [place for place, _ in images], list(model.preprocess(rows))
 
     def infer(self, batch: pa.Table, inputs: Iterable[_Images | None]) -> pa.Table:
-        """Encode the results of `preprocess`, and append both columns."""
+        """Append two parallel lists per sample: its images' embeddings, and their places.
+
+        A place is a frame's timestamp in seconds, or an image's index in its page.
+        """
         model = require_encoder(self.model)
         samples = (images or ([], []) for images in inputs)
         places = []

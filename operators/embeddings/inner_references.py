@@ -17,7 +17,7 @@ _DECODED_IMAGES = 64  # At most this many files are decoded at the same time.
 
 
 @dataclass(frozen=True)
-class InnerReferences:
+class InnerReferences(Operator):
     """Write the columns of `ReferenceImages` for the first image of a sample that matches.
 
     Recipes add this operator automatically. Images that cannot be decoded are skipped here, because
@@ -38,6 +38,10 @@ class InnerReferences:
     def reads(self) -> tuple[str, ...]:
         output = ("bytes",) if self.images == "input_bytes" else ()
         return (self.images, *output, "error")
+
+    @property
+    def wrapped(self) -> Operator:
+        return self.operator
 
     @property
     def needs_device(self) -> bool | None:

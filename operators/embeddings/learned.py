@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
@@ -17,7 +18,7 @@ _RESERVED = ("status", "reason", "repeats", "similarity", "place")
 
 
 @dataclass(frozen=True)
-class Learned:
+class Learned(Operator):
     """Write a score from 0 to 1 to the column ``name``, with a linear classifier on the embedding.
 
     Each run fits the classifier to the current labels (`stages.score.fitted.fit_filter`). A

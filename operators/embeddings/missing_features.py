@@ -9,10 +9,11 @@ import pyarrow.compute as pc
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.fixed_batches import Inputs
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class MissingFeatures:
+class MissingFeatures(Operator):
     """Fill the nulls in an encoder's feature column. Only these images are decoded and encoded.
 
     Recipes add this operator automatically, because a gate may have skipped a kept image.
@@ -41,9 +42,6 @@ class MissingFeatures:
     @property
     def memory_gb(self) -> float:
         return self.encoder.memory_gb
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Return the encoder's input for each row without features, and None for the others."""

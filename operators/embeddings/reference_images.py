@@ -20,13 +20,14 @@ from nextscale.operators.image.perceptual_hash import (
     DEFAULT_RADIUS,
     local_differences,
 )
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import FittedFile, best_matches, to_matrix
 
 _COLUMNS = {"file": ("sha256",), "hash": ("phash", "tiny_thumbnail"), "embedding": ("embedding",)}
 
 
 @dataclass(frozen=True)
-class ReferenceImages:
+class ReferenceImages(Operator):
     """Find duplicates of benchmark images for decontamination. The match is in ``reference``.
 
     The value is the matching file or row of ``paths``, or null. The rule ``reference IS NULL``

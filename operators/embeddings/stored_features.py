@@ -6,11 +6,12 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import to_matrix
 
 
 @dataclass(frozen=True)
-class StoredFeatures:
+class StoredFeatures(Operator):
     """Copy the stored ``embedding`` to an encoder's feature column, so the encoder need not run.
 
     Recipes add this operator automatically.

@@ -31,6 +31,7 @@ from nextscale.operators.models.image_features import (
 )
 from nextscale.operators.models.model_files import NIMA
 from nextscale.operators.models.thresholds import SIGLIP2, published_name
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import products
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ _SIGLIP2_INTERCEPT = 5.07
 
 
 @dataclass(frozen=True)
-class Aesthetics:
+class Aesthetics(Operator):
     """Write ``aesthetic``, a rating from 1 to 10. Most photographs get 4 to 6.
 
     With SigLIP 2 base as ``encoder``, the image's features are compared with the prompts "a
@@ -120,9 +121,6 @@ class Aesthetics:
             grey = to_struct([np.full((64, 64, 3), 128, np.uint8)])
             batch = pa.table({"image": grey, "error": pa.nulls(1, ERROR_TYPE)})
             self(encoder(batch))
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Return resized images for the bundled model, or else the encoder's features."""

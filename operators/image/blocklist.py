@@ -21,6 +21,7 @@ from nextscale.infra.schema import column, digest, make_schema
 from nextscale.operators.columns import append_results
 from nextscale.operators.image import prepared_lists
 from nextscale.operators.image.prepared_lists import KINDS, contains, key_of
+from nextscale.operators.operator import Operator
 
 STAGE = "blocklist"  # The `stage` in the error of a blocked sample.
 PDQ_SIDE = 256  # Images are decoded at this short side, in pixels. PDQ reduces them to 64 x 64.
@@ -28,7 +29,7 @@ _MAX_DNS_LABELS = 127  # DNS allows at most this many dot-separated parts in a h
 
 
 @dataclass(frozen=True, kw_only=True)
-class Blocklist:
+class Blocklist(Operator):
     """Fail every sample that has a listed image. This is the `blocklist` section of a recipe.
 
     Each list consists of one or more text files with one entry per line. The metadata fields

@@ -24,6 +24,7 @@ from nextscale.infra.image.pixels import Pixels, images_of, thumbnails_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
+from nextscale.operators.operator import Operator
 
 _MAX_SIDE = 335  # Images with a larger short side, in pixels, are halved.
 _COLOUR_TOLERANCE = 8  # JPEG noise in a plain area stays below this difference, even at quality 50.
@@ -60,7 +61,7 @@ class _Rect(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Borders:
+class Borders(Operator):
     """Write ``border_fraction``, ``background_fraction`` and ``background_luma``.
 
     ``border_fraction`` is the fraction of the image that is letterbox, pillarbox or frames of any

@@ -17,6 +17,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.operator import Operator
 
 _WINDOW = 9  # Length of the box filter in pixels, as in the paper.
 _STEP = 3  # Only every third row and column is measured, because neighbours are similar.
@@ -26,7 +27,7 @@ _MIN_DIRECTION_ENERGY = 0.01  # A direction with a smaller fraction of the energ
 
 
 @dataclass(frozen=True)
-class Clarity:
+class Clarity(Operator):
     """Write the sharpness score ``clarity``: the fraction of edge energy that blurring removes.
 
     Images in focus score 0.7 to 0.9, and about 0.35 after a Gaussian blur of 2 pixels at the

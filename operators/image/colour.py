@@ -16,6 +16,7 @@ from nextscale.infra.image.pixels import Pixels, thumbnails_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
+from nextscale.operators.operator import Operator
 
 _MAX_GREY_CHROMA = 8  # A pixel looks grey if its channels differ by at most this, out of 255.
 _MAX_FLAT_CONTRAST = 4  # A 3 x 3 patch is flat if its luma varies by at most this.
@@ -32,7 +33,7 @@ class ColourScores(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Colour:
+class Colour(Operator):
     """Write ``colourfulness``, ``entropy``, ``grey_fraction`` and ``line_art``.
 
     ``colourfulness`` is M = σ + 0.3 μ of the opponent colours R - G and (R + G) / 2 - B (D. Hasler

@@ -9,13 +9,14 @@ import pyarrow as pa
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.defects import quantisation_steps
+from nextscale.operators.operator import Operator
 
 _QUALITIES = np.arange(100, 0, -1)  # If two qualities have equal steps, the higher one is found.
 _STEPS = quantisation_steps(_QUALITIES)
 
 
 @dataclass(frozen=True)
-class Compression:
+class Compression(Operator):
     """Write ``file_quality``, the libjpeg quality whose quantisation table is nearest to a file's.
 
     Up to 15, blocks and bands of colour ruin an image, although `clarity` takes their edges for

@@ -17,6 +17,7 @@ from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.operator import Operator
 
 Floats = NDArray[np.float32]
 
@@ -43,7 +44,7 @@ _MIN_DETAIL = 0.55
 
 
 @dataclass(frozen=True)
-class Defects:
+class Defects(Operator):
     """Estimate an image's earlier ``jpeg_quality`` and ``enlargement`` from its full-size pixels.
 
     The rule ``jpeg_quality > 35 AND enlargement < 1.5`` rejects images that were once saved at

@@ -18,6 +18,7 @@ from nextscale.infra.image.pixels import Pixels, decode, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.operator import Operator
 
 _LUMA_SIDE = 64
 _CHROMA_SIDE = 16
@@ -33,7 +34,7 @@ EDGE_SHARPNESS = column("edge_sharpness", pa.float32(), "", "detail per pixel at
 
 
 @dataclass(frozen=True)
-class Detail:
+class Detail(Operator):
     """Write ``detail``, which ranks an image's duplicates, and a thumbnail that confirms crops.
 
     ``detail`` is the number of pixels, weighted by the sharpness of the edges at full resolution.

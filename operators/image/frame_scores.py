@@ -21,9 +21,7 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import (
     Operator,
     apply,
-    asks_model,
-    encoder_of,
-    has_two_steps,
+    has_encoder_field,
     is_custom,
     name_of,
     needs_device,
@@ -40,7 +38,7 @@ _EXTREMES = {"min": "lowest", "max": "highest"}
 
 
 @dataclass(frozen=True)
-class FrameEncoder:
+class FrameEncoder(Operator):
     """Encode every image of a sample, and write the features as a list of vectors.
 
     It runs once, before all `FrameScores` whose operators use the same encoder.
@@ -72,9 +70,6 @@ class FrameEncoder:
         meaning = f"for each frame: {vector_meaning}"
         return pa.schema([column(self.column, pa.list_(vector.type), "", meaning)])
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
-
     def preprocess(self, batch: pa.Table) -> list[list[Any]]:
         """Return the encoder's inputs for the images of each sample."""
         images, sample_rows = flatten_images(batch, self.images)
@@ -87,7 +82,7 @@ class FrameEncoder:
 
 
 @dataclass(frozen=True)
-class FrameScores:
+class FrameScores(Operator):
     """Run an image operator on the ``frames`` or ``all_images`` of a sample, and combine results.
 
     Numbers are averaged over the frames. For a text with a score (such as a topic and the first
@@ -128,10 +123,14 @@ class FrameScores:
                 )
 
     @property
-    def encoder(self) -> FrameEncoder | None:
+    def encoder(self) -> FrameEncoder | None:  # type: ignore[override]
         """The image encoder that the operator needs, to run before this operator."""
-        encoder = encoder_of(self.operator)
+        encoder = self.operator.encoder
         return None if encoder is None else FrameEncoder(encoder, self._images)
+
+    @property
+    def wrapped(self) -> Operator:
+        return self.operator
 
     @property
     def needs_device(self) -> bool | None:
@@ -139,11 +138,11 @@ class FrameScores:
 
     @property
     def asks_model(self) -> bool:
-        return asks_model(self.operator)
+        return self.operator.asks_model
 
     @property
     def memory_gb(self) -> float:
-        return getattr(self.operator, "memory_gb", 0.0)
+        return self.operator.memory_gb
 
     @property
     def _images(self) -> str:
@@ -155,9 +154,9 @@ class FrameScores:
         return self.encoder is None or "image" in self.operator.reads
 
     @property
-    def has_two_steps(self) -> bool:
+    def is_divided(self) -> bool:
         """Whether the operator has its own network, whose inputs a CPU worker can prepare."""
-        return has_two_steps(self.operator) and not self.encoder and not is_custom(self.operator)
+        return self.operator.is_divided and not self.encoder and not is_custom(self.operator)
 
     @property
     def _takes_highest(self) -> bool:
@@ -202,7 +201,7 @@ class FrameScores:
         return self._append(batch, images["error"], apply(self.operator, images), sample_rows)
 
     def preprocess(self, batch: pa.Table) -> list[list[Any]]:
-        """Return the operator's inputs for the images of each sample, if it `has_two_steps`."""
+        """Return the operator's inputs for the images of each sample, if it `is_divided`."""
         images, sample_rows = self._flatten(batch)
         return _group(preprocess(self.operator, images), sample_rows, len(batch))
 
@@ -218,7 +217,7 @@ class FrameScores:
     def questions(self, batch: pa.Table) -> list[tuple[int, Any]]:
         """Return a judge's questions about all images, each with the row of its sample."""
         images, sample_rows = self._flatten(batch)
-        questions = self.operator.questions(images)  # type: ignore[attr-defined]
+        questions = self.operator.questions(images)
         return [(sample_rows[image], question) for image, question in questions]
 
     def _given_scores(self, batch: pa.Table) -> Sequence[float | None]:
@@ -345,7 +344,7 @@ class FrameScores:
 
 def is_for_images(operator: Operator) -> bool:
     """Return whether an operator reads the pixels or the features of an image."""
-    return "image" in operator.reads or hasattr(operator, "encoder")
+    return "image" in operator.reads or has_encoder_field(operator) or bool(operator.encoder)
 
 
 def needs_all_images(operator: Operator, all_images: bool | None) -> bool:
@@ -381,12 +380,12 @@ def _is_detector(operator: Operator) -> bool:
     """Return whether an operator looks for unwanted content, so that the highest score counts."""
     # The meaning of a custom score is unknown, and a missed unsafe image is the worse mistake.
     default = is_custom(operator) and any(_is_number(field) for field in operator.writes)
-    return getattr(operator, "is_detector", default)
+    return default if operator.is_detector is None else operator.is_detector
 
 
 def _other_reads(operator: Operator) -> list[str]:
     """Return the columns that an operator reads besides an image and its features."""
-    encoder = encoder_of(operator)
+    encoder = operator.encoder
     known = {"sample_id", "image", "error"}
     if encoder:
         known.add(encoder.column)

@@ -21,13 +21,14 @@ from nextscale.operators.models.fixed_batches import (
     prepare_rows,
     run_fixed,
 )
+from nextscale.operators.operator import Operator
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True)
-class ImageClassifier:
+class ImageClassifier(Operator):
     """Write the probability of chosen classes: one column per entry of ``columns``.
 
     Runs any model that `transformers.AutoModelForImageClassification` loads, for example a detector
@@ -108,9 +109,6 @@ class ImageClassifier:
                 f"model {self.model!r} does not have the class {unknown[0]!r}. Its classes are: "
                 f"{', '.join(known)[:500]}"
             )
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Convert each image to the model's input with the model's own image processor."""

@@ -18,12 +18,13 @@ from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
 from nextscale.operators.metadata_fields import parse_metadata, text_at
+from nextscale.operators.operator import Operator
 
 TASKS = ("t2i", "i2t")
 
 
 @dataclass(frozen=True)
-class ImageText:
+class ImageText(Operator):
     """Write one document per sample, for the ``task`` in its row.
 
     - ``t2i``: the text, then the image as target, both with loss. A ``reasoning`` text goes between

@@ -17,12 +17,13 @@ from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of, to_lists
 from nextscale.operators.models.model_files import EFFICIENTNET
+from nextscale.operators.operator import Operator
 
 _SIDE = 224  # Input size of the bundled model, in pixels.
 
 
 @dataclass(frozen=True)
-class ImageEmbedding:
+class ImageEmbedding(Operator):
     """Write ``embedding``, L2-normalised and in half precision: compare by cosine (dot product).
 
     Without an ``encoder``, the embedding comes from the 1,280 pooled features of the bundled
@@ -73,9 +74,6 @@ class ImageEmbedding:
     def identity(self) -> str:
         """Hash of the bundled weights; an encoder has its own identity."""
         return hash_file(EFFICIENTNET) if self.needs_device else ""
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Return the encoder's features, or resized images for the bundled model."""

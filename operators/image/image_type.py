@@ -14,6 +14,7 @@ from nextscale.operators.models.image_features import (
     feature_matrix,
     require_encoder,
 )
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import Matrix, products, with_nulls
 
 # The prompts of `photo` include its defects. Otherwise, a defect could change the type, and so
@@ -88,7 +89,7 @@ _TYPE_OF_PROMPT = {prompt: name for name, prompts in _PROMPTS.items() for prompt
 
 
 @dataclass(frozen=True)
-class ImageType:
+class ImageType(Operator):
     """Write ``image_type``: photo, product, painting, illustration, pixel_art or text.
 
     A `product` is an object or a garment on a plain background. `painting` includes drawings and

@@ -7,10 +7,11 @@ from typing import ClassVar
 import pyarrow as pa
 
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class Md5:
+class Md5(Operator):
     """Write ``md5``. The rule ``md5 = (metadata->>'md5')`` rejects files that have changed."""
 
     reads: ClassVar[tuple[str, ...]] = ("bytes",)

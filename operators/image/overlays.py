@@ -27,6 +27,7 @@ from nextscale.operators.models.image_features import (
 )
 from nextscale.operators.models.model_files import TILED_WATERMARK
 from nextscale.operators.models.thresholds import SIGLIP2, published_name
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import Matrix, products, with_nulls
 
 # Pairs of prompts with and without the property. They were chosen on some of the photographs in
@@ -58,7 +59,7 @@ class _Weights(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Overlays:
+class Overlays(Operator):
     """Write ``watermark``, ``collage``, ``camera_shake`` and ``tiled_watermark``.
 
     The scores cost nothing if another operator uses the encoder. They are not probabilities. Small

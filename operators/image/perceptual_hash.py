@@ -24,6 +24,7 @@ from nextscale.infra.image.arrays import thumbnail
 from nextscale.infra.image.pixels import Pixels, images_of, thumbnails_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.operator import Operator
 
 _SIDE = 32
 _MAX_GAIN = 1.4  # Changes of contrast are compensated up to this factor.
@@ -40,7 +41,7 @@ DEFAULT_MAX_DIFFERENCE = 14.0  # Maximum result of `local_differences` for two c
 
 
 @dataclass(frozen=True)
-class PerceptualHash:
+class PerceptualHash(Operator):
     """Write ``phash``; compare it by Hamming distance (DuckDB: ``bit_count(xor(a, b))``).
 
     Re-encoding and resizing change a few of the 64 bits. Different images differ in about half

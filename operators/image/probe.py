@@ -15,6 +15,7 @@ from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.borders import Bars, find_bars
 from nextscale.operators.image.detail import EDGE_SHARPNESS, measure_sharpness
+from nextscale.operators.operator import Operator
 
 _METADATA = make_schema(
     column("format", pa.string(), "", "JPEG, PNG, WEBP, GIF, BMP, TIFF, JPEG2000, HEIF or AVIF"),
@@ -40,7 +41,7 @@ _METADATA = make_schema(
 
 
 @dataclass(frozen=True)
-class Probe:
+class Probe(Operator):
     """Decode ``bytes`` (encoded files) into metadata and the column ``image``.
 
     ``image`` is upright RGB (uint8) and is not stored. A row that cannot be decoded gets ``error``

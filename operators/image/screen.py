@@ -11,6 +11,7 @@ from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.operator import Operator
 
 # These values were chosen on the split `tune` of benchmarks/quality/events.csv and videos.csv.
 _SHORT_SIDE = 256
@@ -21,7 +22,7 @@ _MAX_SLOPE = 0.05  # An edge counts as horizontal or vertical within 3 degrees.
 
 
 @dataclass(frozen=True)
-class Screen:
+class Screen(Operator):
     """Write ``screen``: how much an image resembles the window of a program, from 0 to 1.
 
     The score is the geometric mean of two fractions: the area that has exactly one colour, and the

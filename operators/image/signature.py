@@ -16,6 +16,7 @@ from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import detect_lines, load_ocr, ocr_identity
+from nextscale.operators.operator import Operator
 
 # All lengths are in pixels of the resized image. They were chosen on some of the photographs in
 # benchmarks/starter_labels.csv.
@@ -79,7 +80,7 @@ class Line(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Signature:
+class Signature(Operator):
     """Detect signatures, credits and date stamps that were added along an image's edge.
 
     OCR reads only a strip at the top and one at the bottom, and only regions in them that resemble

@@ -16,13 +16,14 @@ from nextscale.operators.models.image_features import (
     features_of,
     require_encoder,
 )
+from nextscale.operators.operator import Operator
 
 MAX_CHARACTERS = 4_000  # Only this much of a caption is scored, which is about 20 pieces.
 GENERAL_CAPTION = "an image"  # This caption is true for every image.
 
 
 @dataclass(frozen=True)
-class CaptionSimilarity:
+class CaptionSimilarity(Operator):
     """Write ``caption_similarity`` or ``text_similarity``, the cosine of image and text features.
 
     The scale depends on the model. In rules, ``$caption_threshold`` is the measured threshold of
@@ -68,9 +69,6 @@ class CaptionSimilarity:
         """Raise ConfigError unless there is an encoder for texts."""
         drop_outdated(self, "_general_features", require_encoder(self.encoder).identity)
         _ = self._general_features
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Return each caption's token ids [pieces, context], or None for a row without one."""

@@ -10,10 +10,11 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR_TYPE, SOURCE_TEXT_SCORES, SOURCE_TEXTS, column
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class SourceTextSimilarity:
+class SourceTextSimilarity(Operator):
     """Write the scores of `CaptionSimilarity` for each entry of ``source_texts``.
 
     Recipes of images add this operator automatically, so that their rules can judge every caption.
@@ -42,9 +43,6 @@ class SourceTextSimilarity:
     @property
     def preprocess_reads(self) -> tuple[str, ...]:
         return (SOURCE_TEXTS, "error")
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Iterator[list[Any]]:
         """Yield the token ids of each of an image's texts, or nothing for a single caption."""

@@ -12,6 +12,7 @@ from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import load_ocr, ocr_identity
+from nextscale.operators.operator import Operator
 
 _MIN_SIDE = 8  # Letters are not legible in images with a shorter side, in pixels.
 _MIN_OBJECT_FRACTION = 0.1  # An object's box covers more of the image than this (see `is_object`).
@@ -28,7 +29,7 @@ class TextFound(NamedTuple):
 
 
 @dataclass(frozen=True)
-class TextInImage:
+class TextInImage(Operator):
     """Write the area, the number of boxes, the text and the confidence of text in an image.
 
     The models are PP-OCRv6 small (PaddleOCR), which the package rapidocr contains. They read

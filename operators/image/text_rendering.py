@@ -8,12 +8,13 @@ from typing import ClassVar
 import pyarrow as pa
 
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.operator import Operator
 
 _QUOTED = re.compile(r'"([^"]+)"|“([^”]+)”')
 
 
 @dataclass(frozen=True)
-class TextRendering:
+class TextRendering(Operator):
     """Write ``text_accuracy``, the similarity between the caption's quoted text and the OCR result.
 
     The caption contains the text in double quotes: ``A sign that says "Open"``. Without quotes, the

@@ -24,6 +24,7 @@ from nextscale.operators.models.image_features import (
 )
 from nextscale.operators.models.model_files import EFFICIENTNET, TOPIC_EMBEDDINGS
 from nextscale.operators.models.thresholds import default_threshold
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import Mask, Matrix, products, to_matrix, with_nulls
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ _NEUTRAL = ("something", "a scene", "a thing", "a place")
 
 
 @dataclass(frozen=True)
-class Topics:
+class Topics(Operator):
     """Write ``topic``, the best of the chosen topics, and its ``topic_score``.
 
     Without an ``encoder``, topics are matched by ConSE (M. Norouzi et al., "Zero-shot learning by

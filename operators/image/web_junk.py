@@ -15,6 +15,7 @@ from nextscale.operators.models.image_features import (
     feature_matrix,
     require_encoder,
 )
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import Matrix, products, with_nulls
 
 # The prompts were chosen on the split `tune` of benchmarks/quality/crawls.csv.
@@ -56,7 +57,7 @@ class _PromptFeatures(NamedTuple):
 
 
 @dataclass(frozen=True)
-class WebJunk:
+class WebJunk(Operator):
     """Write ``advert``, ``icon_sheet``, ``lone_logo``, ``placeholder`` and ``screenshot``.
 
     Each score compares the mean of its prompts with the best prompt for an ordinary image, such as

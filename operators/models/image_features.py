@@ -37,6 +37,7 @@ from nextscale.operators.models.fixed_batches import (
     run_fixed,
 )
 from nextscale.operators.models.thresholds import SIGLIP2
+from nextscale.operators.operator import Operator
 from nextscale.operators.vectors import Mask, Matrix, to_matrix
 
 Features = NDArray[np.float32]
@@ -49,7 +50,7 @@ _TEXT_BOUNDARIES = (r"[.!?]\s|[。！？\n]", r"\s", ".")  # Sentences, words an
 
 
 @dataclass(frozen=True)
-class ImageFeatures:
+class ImageFeatures(Operator):
     """Encode images as L2-normalised features, which all operators with the same encoder reuse.
 
     Raises ConfigError (from ``identity`` and ``prepare``) for a model that cannot be used.
@@ -137,9 +138,6 @@ class ImageFeatures:
             self._load_checked(is_text=False)
             with suppress(OSError):  # The cache may be read-only.
                 _cache().write(marker, b"")
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Resize each image to the encoder's input size."""

@@ -7,10 +7,11 @@ import pyarrow as pa
 
 from nextscale.infra.schema import ALL_IMAGES
 from nextscale.operators.columns import append_all_images
+from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class DecodedPair:
+class DecodedPair(Operator):
     """Decode a pair's input images, followed by its output image, into ``all_images``.
 
     Recipes add this operator automatically. A row fails with the stage ``probe`` if one of its

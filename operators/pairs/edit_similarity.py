@@ -17,6 +17,7 @@ from nextscale.operators.models.image_features import (
     features_of,
     require_encoder,
 )
+from nextscale.operators.operator import Operator
 from nextscale.operators.pairs.instructions import parse_instruction
 
 
@@ -30,7 +31,7 @@ class _Edit(NamedTuple):
 
 
 @dataclass(frozen=True)
-class EditSimilarity:
+class EditSimilarity(Operator):
     """Score how similar an edit's input and output are, and how well it follows the instruction.
 
     ``edit_direction`` is the directional similarity of R. Gal et al., arXiv:2108.00946: the cosine
@@ -63,9 +64,6 @@ class EditSimilarity:
     def prepare(self) -> None:
         """Raise ConfigError unless there is an encoder for texts."""
         CaptionSimilarity(self.encoder).prepare()
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Iterator[_Edit]:
         """Resize each edit's input image, and tokenize the content that its instruction names."""

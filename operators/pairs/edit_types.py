@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_results, given_numbers
+from nextscale.operators.operator import Operator
 
 _TYPES = tuple(
     (type_, category, re.compile(pattern, re.IGNORECASE))
@@ -61,7 +62,7 @@ OTHER = "other"
 
 
 @dataclass(frozen=True)
-class EditTypes:
+class EditTypes(Operator):
     """Write the type of an edit, its category, and the dataset's own rating of the pair.
 
     The dataset's type name and rating are read from the pair's metadata. Unrecognised types become

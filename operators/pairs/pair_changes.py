@@ -28,6 +28,7 @@ from nextscale.infra.image.pixels import Pixels, from_struct, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
+from nextscale.operators.operator import Operator
 from nextscale.operators.pairs.edit_types import classify_edits
 
 _COMPARED_SIDE = 256  # Colours are compared at this long side, in pixels.
@@ -66,7 +67,7 @@ _WRITES = make_schema(
 
 
 @dataclass(frozen=True)
-class PairChanges:
+class PairChanges(Operator):
     """Write how the output image of a pair differs from its first input.
 
     ``alignment`` has the two rows of a matrix that maps (x, y, 1) from the input to the output, in

@@ -14,6 +14,7 @@ from nextscale.operators.columns import DOCUMENT, append_results, compute_rows
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage, Placement, centre_crop
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
+from nextscale.operators.operator import Operator
 
 PAIR_TURN = pa.struct(
     [
@@ -26,7 +27,7 @@ PAIR_TURN = pa.struct(
 
 
 @dataclass(frozen=True)
-class PairDocument:
+class PairDocument(Operator):
     """Write one document for the pairs in ``turns``, a list of `PAIR_TURN`.
 
     Each turn consists of its input images as conditions, the instruction, and the output image as

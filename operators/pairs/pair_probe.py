@@ -19,6 +19,7 @@ from nextscale.operators.image.perceptual_hash import (
     tiny_thumbnail,
 )
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.operator import Operator
 
 INPUT = make_schema(
     column("num_inputs", pa.int32(), "count", "input images of the pair"),
@@ -32,7 +33,7 @@ INPUT = make_schema(
 
 
 @dataclass(frozen=True)
-class PairProbe:
+class PairProbe(Operator):
     """Write the columns of `Probe` for the output image, and ``input_image`` for the first input.
 
     Image operators therefore score the output, unless they need all images (see `FrameScores`).

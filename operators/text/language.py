@@ -16,6 +16,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.operators.columns import append_rows
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import Turn, read_texts
 
 UNKNOWN = "und"
@@ -27,7 +28,7 @@ _NOT_INSTALLED = f"py3langid is not installed: {install_command('text')}, or set
 
 
 @dataclass(frozen=True)
-class Language:
+class Language(Operator):
     """Write the language of a text and the probability of that language.
 
     Sentences have scores of 0.6 to 1. Three words can have a score of 0.1 and a wrong language, so

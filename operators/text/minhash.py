@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_results
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import Turn, read_texts
 
 VALUES = 112  # Values per signature, as in FineWeb (G. Penedo et al., arXiv:2406.17557).
@@ -19,7 +20,7 @@ _WORD = re.compile(r"[^\W_]+")
 
 
 @dataclass(frozen=True)
-class Minhash:
+class Minhash(Operator):
     """Write ``minhash``, the signature of a text (see `minhash_signature`).
 
     It ignores case, punctuation and white space, and is null for texts without words. Row errors

@@ -7,11 +7,12 @@ import pyarrow as pa
 
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import TextError, parse
 
 
 @dataclass(frozen=True)
-class TextDocument:
+class TextDocument(Operator):
     """Write a document with the task ``text`` for each sample, in the format of `text_probe`.
 
     A plain text is one segment. A chat has one segment per message, with its ``role``.

@@ -21,6 +21,7 @@ import pyarrow as pa
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.repetition import line_fractions, ngram_fractions, without_notation
 
 ROLES = ("system", "user", "assistant")
@@ -50,7 +51,7 @@ class Turn(NamedTuple):
 
 
 @dataclass(frozen=True)
-class TextProbe:
+class TextProbe(Operator):
     """Write the hash, the lengths and the quality measures of a text.
 
     ``sha256`` ignores differences in white space and Unicode normalization, so texts with equal

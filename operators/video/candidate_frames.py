@@ -6,11 +6,12 @@ from typing import ClassVar
 import pyarrow as pa
 
 from nextscale.infra.schema import ALL_IMAGES
+from nextscale.operators.operator import Operator
 from nextscale.operators.video.clip_probe import ClipProbe
 
 
 @dataclass(frozen=True)
-class CandidateFrames:
+class CandidateFrames(Operator):
     """Decode the frames that `FrameSelection` may choose into the column ``all_images``.
 
     Video recipes add this operator by themselves. Because the selected frames are among these

@@ -15,12 +15,13 @@ from nextscale.operators.columns import (
     compute_rows,
     kept_frames,
 )
+from nextscale.operators.operator import Operator
 
 TASK = "interleaved"
 
 
 @dataclass(frozen=True)
-class ClipDocument:
+class ClipDocument(Operator):
     """Write one document per clip with the task ``interleaved`` (paper, 5.4).
 
     The segments are the caption (if any), then image, transition, image, …, image, in time order.

@@ -19,6 +19,7 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import decoded_images, frames_of
 from nextscale.operators.columns import append_rows
 from nextscale.operators.image.perceptual_hash import perceptual_hash
+from nextscale.operators.operator import Operator
 
 _NUM_FRAMES = 4
 _SIDE = 64  # The side of the mean frame, in pixels.
@@ -29,7 +30,7 @@ _SCENE_WEIGHT = 0.005
 
 
 @dataclass(frozen=True)
-class ClipHash:
+class ClipHash(Operator):
     """Write ``phash`` and ``frame_changes``, which perceptual deduplication compares for clips.
 
     Use it instead of `perceptual_hash`, which only describes a clip's middle frame. Duplicates must

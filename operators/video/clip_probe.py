@@ -27,6 +27,7 @@ from nextscale.infra.video.process import worker_process
 from nextscale.infra.video.stream import open_stream
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.borders import Bars, find_bars
+from nextscale.operators.operator import Operator
 
 MAX_HASHED_BYTES = 256 << 20
 _FRAMES_FOR_BARS = 12  # Bars are measured on the first frames, which wait in memory at full size.
@@ -80,7 +81,7 @@ _METADATA = make_schema(
 
 
 @dataclass(frozen=True)
-class ClipProbe:
+class ClipProbe(Operator):
     """Decode each clip, and write its metadata and a few frames for other operators.
 
     The column ``file`` locates the clip (`infra.schema.FILE_TYPE`). Each frame has a partner frame

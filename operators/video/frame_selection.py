@@ -21,6 +21,7 @@ from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.video.frames import Frame, decoded_images, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
+from nextscale.operators.operator import Operator
 from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict
 from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField, RawFlows
@@ -37,7 +38,7 @@ _Error = dict[str, str]
 
 
 @dataclass(frozen=True, kw_only=True)
-class FrameSelection:
+class FrameSelection(Operator):
     """Classify the candidate frames of a clip by motion, and keep the frames that cover it best.
 
     Each candidate is compared with its partner shortly after it, and with the previous candidate
@@ -110,10 +111,6 @@ class FrameSelection:
             return self.max_frames
         return 5 if self.level <= 512 else 3
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        """Classify the motion at each decoded frame, and append which frames each clip keeps."""
-        return self.postprocess(batch, self.forward(self.preprocess(batch)))
-
     def preprocess(self, batch: pa.Table) -> "list[_Clip | _Error | None]":
         """Return each clip's candidates, or else its error.
 
@@ -124,7 +121,7 @@ class FrameSelection:
         clips = compute_rows(errors, "frames", frames_of(batch), self._prepare)
         return [clip or error for clip, error in zip(clips, errors, strict=True)]
 
-    def forward(self, inputs: "Sequence[_Clip | _Error | None]") -> "list[_Output]":
+    def infer(self, batch: pa.Table, inputs: "Sequence[_Clip | _Error | None]") -> "list[_Output]":
         """Return each input with the optical flows around its candidates."""
         pairs = [clip.pairs if isinstance(clip, _Clip) else [] for clip in inputs]
         flows = self.flow.estimate_clips(pairs, dis_first=self.dis_first)

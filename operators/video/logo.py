@@ -18,6 +18,7 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import decoded_images, frames_of
+from nextscale.operators.operator import Operator
 
 _AREA = 640 * 360  # Frames are resized to this number of pixels, to which all lengths refer.
 _MARGIN = 6  # The remains of black bars are fixed too, so the outermost pixels are ignored.
@@ -29,7 +30,7 @@ _MIN_FRAMES = 3  # In fewer frames, too many edges agree by chance.
 
 
 @dataclass(frozen=True)
-class Logo:
+class Logo(Operator):
     """Write ``logo``: how densely fixed edges cover a small area of a clip whose scene moves.
 
     Logos, watermarks and permanent titles mostly score 0.2 to 0.6, and other clips below 0.1.

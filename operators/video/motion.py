@@ -12,6 +12,7 @@ from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import given_numbers
+from nextscale.operators.operator import Operator
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField, Pair, RawFlows
 from nextscale.operators.video.flow.scene_change import compare_frames
 
@@ -29,7 +30,7 @@ class _Pairs(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Motion:
+class Motion(Operator):
     """Write ``motion``, the mean speed of all pixels in pixels per second.
 
     It is the mean length of the optical flow from each frame to its partner, divided by the time
@@ -71,15 +72,11 @@ class Motion:
     def reads(self) -> tuple[str, ...]:
         return ("frames", "error", "metadata") if self.given else ("frames", "error")
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        """Append each clip's mean speed of optical flow, or the score given in its metadata.
+    def preprocess(self, batch: pa.Table) -> list[_Pairs]:
+        """Return each clip's pairs of frames at the flow's size. A given score needs none.
 
         The flow leads from each decoded frame to its partner, a frame shortly after it.
         """
-        return self.postprocess(batch, self.forward(self.preprocess(batch)))
-
-    def preprocess(self, batch: pa.Table) -> list[_Pairs]:
-        """Return each clip's pairs of frames at the flow's size. A given score needs none."""
         clips = []
         for frames, given_score in zip(frames_of(batch), self._given_scores(batch), strict=True):
             pairs = _Pairs([], [])
@@ -90,7 +87,9 @@ class Motion:
             clips.append(pairs)
         return clips
 
-    def forward(self, inputs: Sequence[_Pairs | None]) -> list[tuple[RawFlows, list[float]]]:
+    def infer(
+        self, batch: pa.Table, inputs: Sequence[_Pairs | None]
+    ) -> list[tuple[RawFlows, list[float]]]:
         """Return each clip's optical flows, with the seconds that they span."""
         clips = [pairs or _Pairs([], []) for pairs in inputs]
         flows = self.flow.estimate_clips([clip.frames for clip in clips], dis_first=self.dis_first)

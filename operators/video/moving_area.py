@@ -19,6 +19,7 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import decoded_images, frames_of
+from nextscale.operators.operator import Operator
 
 # These values were chosen on the split `tune` of benchmarks/quality/videos.csv.
 _SHORT_SIDE = 128
@@ -28,7 +29,7 @@ _MIN_SIMILARITY = 0.8
 
 
 @dataclass(frozen=True)
-class MovingArea:
+class MovingArea(Operator):
     """Write ``moving_fraction``, the fraction of the frame that differs between decoded frames.
 
     Unlike ``motion``, it is not diluted by a static background. It is the highest value among

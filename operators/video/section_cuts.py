@@ -13,6 +13,7 @@ from nextscale.infra.video.decode import small_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.operator import Operator
 from nextscale.operators.video import shot_cuts
 from nextscale.operators.video.shot_cuts import CONTEXT_S, Cut, Frames, Times, merge_cuts
 from nextscale.operators.video.video_duration import SPAN
@@ -39,7 +40,7 @@ class CutDetection:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SectionCuts(CutDetection):
+class SectionCuts(CutDetection, Operator):
     """Write the ``cuts`` that start within ``section``, which is a part of the video's ``span``.
 
     A few seconds around the section are decoded too, so that its borders do not change the cuts.

@@ -14,6 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.operator import Operator
 from nextscale.operators.video.section_cuts import CutDetection, SectionCuts
 from nextscale.operators.video.shot_cuts import Cut, merge_cuts
 from nextscale.operators.video.video_duration import SPAN
@@ -26,7 +27,7 @@ _MAIN_SHOT_FRACTION = 0.8  # A video is one shot if this shot has this fraction 
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shots(CutDetection):
+class Shots(CutDetection, Operator):
     """Split each video at its ``cuts``, and write the clips to ``spans``.
 
     ``spans`` and ``left_out`` together cover the video once. A video without any clip is rejected

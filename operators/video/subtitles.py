@@ -14,6 +14,7 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import load_ocr, ocr_identity
+from nextscale.operators.operator import Operator
 from nextscale.operators.video.logo import find_fixed_edges
 
 _AREA = 512 * 288  # Text is detected in frames with about this number of pixels.
@@ -39,7 +40,7 @@ _RESULT = re.compile(r"(?<![\d-])\d{1,3}\s*-\s*\d{1,3}(?![\d-])")  # This matche
 
 
 @dataclass(frozen=True)
-class Subtitles:
+class Subtitles(Operator):
     """Detect subtitles, titles and other text that was added to a clip.
 
     OCR reads every second frame. A horizontal line counts if it stays in place, and is in a corner,

@@ -11,12 +11,13 @@ from nextscale.infra.video.decode import probe, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.operator import Operator
 
 SPAN = pa.struct([("start_s", pa.float64()), ("end_s", pa.float64())])
 
 
 @dataclass(frozen=True)
-class VideoDuration:
+class VideoDuration(Operator):
     """Write ``span``, the seconds of its file that each video covers.
 
     This is the whole file, unless a table selects a part of it. Rows fail at the stage ``shots``,

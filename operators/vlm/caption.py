@@ -163,16 +163,12 @@ class Caption(RequestParameters):
     def prepare(self) -> None:
         prepare_models(self)
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        """Request the planned captions for all rows, and append each row's best caption.
+    def preprocess(self, batch: pa.Table) -> list[_Draft]:
+        """Get the answers for each row, check them, and tokenize the usable ones.
 
         A row's plan lists its caption styles, each with a question for the model, or with None for
         a given caption (one that came with the sample). Each resulting caption is a variant.
         """
-        return self.infer(batch, self.preprocess(batch))
-
-    def preprocess(self, batch: pa.Table) -> list[_Draft]:
-        """Get the answers for each row, check them, and tokenize the usable ones."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         plans = self._plan(batch, errors)  # This also adds failures to `errors`.
         answers = answer_questions(self, batch, _list_questions(plans))

@@ -20,6 +20,7 @@ from nextscale.infra.tables.accounting import USED
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.columns import append_results
 from nextscale.operators.image.blocklist import Blocklist, listed_error
+from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.answers import read_sample_ids
 from nextscale.operators.vlm.client import Client, Request
 from nextscale.operators.vlm.endpoint import Endpoint, EndpointError
@@ -45,7 +46,7 @@ _STAGE = "generate"
 
 
 @dataclass(frozen=True, kw_only=True)
-class GenerateImages(Endpoint):
+class GenerateImages(Endpoint, Operator):
     """Generate an image for each caption, store it in the workspace, and point the row to it.
 
     The endpoint must implement OpenAI's images API (``/images/generations``). Each row with the

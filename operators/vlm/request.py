@@ -18,6 +18,7 @@ from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.answer_watch import AnswerWatch
 from nextscale.operators.vlm.caption_checks import check_language
 from nextscale.operators.vlm.caption_style import FilledStyle, Style
@@ -42,7 +43,7 @@ SPEED_SETTINGS = frozenset(
 
 
 @dataclass(frozen=True, kw_only=True)
-class RequestParameters(Endpoint):
+class RequestParameters(Endpoint, Operator):
     """The common parameters of all operators that query a vision-language model.
 
     Raises ValueError for invalid values.
@@ -212,9 +213,9 @@ class RequestParameters(Endpoint):
         return self.ask and self.engine == "transformers"
 
     @property
-    def has_two_steps(self) -> bool:
+    def is_divided(self) -> bool:
         """Whether a CPU worker can get the answers, so that a GPU only runs the encoder."""
-        return hasattr(self, "preprocess") and not self.runs_model
+        return super().is_divided and not self.runs_model
 
     @property
     def needs_device(self) -> bool:

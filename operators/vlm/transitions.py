@@ -191,10 +191,6 @@ class Transitions(RequestParameters):
     def prepare(self) -> None:
         prepare_models(self)
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        """Append each clip's caption, and the model's texts between consecutive frames."""
-        return self.infer(batch, self.preprocess(batch))
-
     def preprocess(self, batch: pa.Table) -> list[_Draft | Failure | None]:
         """Return each clip's checked texts with the encoder's inputs, or else its error."""
         errors: list[Failure | None] = batch["error"].to_pylist()

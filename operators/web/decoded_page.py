@@ -7,11 +7,12 @@ import pyarrow as pa
 
 from nextscale.infra.schema import ALL_IMAGES
 from nextscale.operators.columns import append_all_images
+from nextscale.operators.operator import Operator
 from nextscale.operators.web.web_document import read_file
 
 
 @dataclass(frozen=True)
-class DecodedPage:
+class DecodedPage(Operator):
     """Decode the images that `WebImages` has kept into ``all_images``.
 
     Recipes add this operator automatically. A row fails with the stage ``probe`` if one of its

@@ -21,6 +21,7 @@ from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import forgotten
 from nextscale.operators.columns import append_results
 from nextscale.operators.image.blocklist import Blocklist, Matcher, listed_error
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.http_options import BLOCKED, HttpOptions
 from nextscale.operators.web.web_page import parse, wanted_images
@@ -46,7 +47,7 @@ FILE_BYTES = 128 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class DownloadImages(HttpOptions):
+class DownloadImages(HttpOptions, Operator):
     """Replace the URL of each image by the location of its downloaded file.
 
     Rows of web documents keep their location, and `WebImages` finds the files in ``downloads``. A

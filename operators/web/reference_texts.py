@@ -21,6 +21,7 @@ from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.metadata_fields import parse_metadata, text_at
+from nextscale.operators.operator import Operator
 from nextscale.operators.text import text_probe
 from nextscale.operators.vectors import FittedFile
 from nextscale.operators.web import web_page
@@ -34,7 +35,7 @@ Words = tuple[str, ...]
 
 
 @dataclass(frozen=True)
-class ReferenceTexts:
+class ReferenceTexts(Operator):
     """Find texts that quote a benchmark for decontamination, and write the match to ``reference``.
 
     The value is the file and row of the first quoted reference, or null. The rule

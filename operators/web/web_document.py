@@ -13,6 +13,7 @@ from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_page import parse
 from nextscale.operators.web.web_text import BETWEEN
@@ -21,7 +22,7 @@ TASK = "interleaved"
 
 
 @dataclass(frozen=True)
-class WebDocument:
+class WebDocument(Operator):
     """Write a document with the task ``interleaved`` for each page. All segments have loss.
 
     The column ``images`` (see `WebImages`) decides which images are kept. Consecutive texts become

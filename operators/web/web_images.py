@@ -19,7 +19,7 @@ from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.image_classifier import ImageClassifier
 from nextscale.operators.image.probe import Probe
-from nextscale.operators.operator import encoder_of
+from nextscale.operators.operator import Operator
 from nextscale.operators.web.web_page import PagePart, content_hash, parse, wanted_images
 
 IMAGE_VERDICT = pa.struct(
@@ -56,7 +56,7 @@ class _Image:
 
 
 @dataclass(frozen=True)
-class WebImages:
+class WebImages(Operator):
     """Write the size, scores and verdict of each image in a document, in order.
 
     The ``reason`` of a rejected image is the first that applies:
@@ -239,7 +239,7 @@ class WebImages:
             )
             table = table.set_column(table.column_names.index("error"), "error", errors)
             # Append the encoder features that the operator reads, unless the table has them.
-            encoder = encoder_of(operator)
+            encoder = operator.encoder
             if encoder is not None and encoder.column not in table.column_names:
                 table = encoder(table)
             scores = operator(table)[name].to_pylist()

@@ -11,6 +11,7 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR_TYPE, column
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.image.coordinates import count_coordinates
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.language import Language
 from nextscale.operators.text.minhash import Minhash, combine
 from nextscale.operators.text.text_probe import TextProbe
@@ -24,7 +25,7 @@ _NO_TEXT = {"stage": "web", "type": "no_text", "message": "the document contains
 
 
 @dataclass(frozen=True)
-class WebText:
+class WebText(Operator):
     """Join a web document's texts, and measure them with `TextProbe`, `Minhash` and `Language`.
 
     In a document without texts, the counts are 0 and the other measures are null. Row errors have

@@ -154,7 +154,7 @@ def _check_operators(recipe: Recipe) -> None:
 
 def _check_modality(recipe: Recipe, place: str, operator: Operator) -> None:
     """Raise ConfigError if an operator would fail every row, like a text operator on images."""
-    supported = [find_modality(name) for name in getattr(operator, "modalities", ())]
+    supported = [find_modality(name) for name in operator.modalities]
     # A modality that extends a supported one loads the same kind of bytes.
     classes = tuple(type(modality) for modality in supported)
     if supported and not isinstance(recipe.modality, classes):

@@ -65,7 +65,7 @@ def prepare_models(outdated: Sequence[Comparison]) -> None:
         ConfigError: If a model is unusable.
     """
     operators = _operators_to_run(outdated)
-    if any("transformers" in getattr(operator, "packages", ()) for operator in operators):
+    if any("transformers" in operator.packages for operator in operators):
         logger.info("checking the models, which are downloaded if necessary")
     prepare = partial(prepare_operators, operators)
     prepare()
@@ -98,7 +98,11 @@ def _list_clients(outdated: Sequence[Comparison]) -> Iterator[tuple[str, Client]
             if operator in seen or not (asks_model or isinstance(operator, GenerateImages)):
                 continue
             assert isinstance(operator, Client)
-            if operator is not listed and getattr(operator, "engine", "") == "vllm":
+            if (
+                operator is not listed
+                and isinstance(operator, RequestParameters)
+                and operator.engine == "vllm"
+            ):
                 raise ConfigError(
                     f"{phase.table}: a judge of single frames cannot use `engine: vllm`: run "
                     "`vllm serve`, and use the engine openai"

@@ -13,7 +13,6 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, describe, load_operators, runs_with_settings
-from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -58,7 +57,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
             gpu_s += count_gpu_s(storage, record)
             if record.num_rows > MAX_REQUESTS and _downloads_again(storage, table, record):
                 repeated_work.append(f"the downloads of {record.num_rows:,} samples")
-            if any(map(asks_model, table.operators)):
+            if any(operator.asks_model for operator in table.operators):
                 num_answers += record.num_rows
 
     if gpu_s > MAX_GPU_S:

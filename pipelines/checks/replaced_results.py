@@ -23,10 +23,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_store import Row
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_operators, load_record
-from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answerer import find_histories
 from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.operators.vlm.generate_images import GenerateImages
+from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import (
     AnswerKey,
     StoredAnswers,
@@ -71,7 +71,7 @@ def protect_paid_results(recipe: Recipe, table: Table) -> None:
         return
     if isinstance(table.input, SampleInput) and table.input.hashes_contents:
         _protect_renamed_samples(recipe, table)
-    if any(map(asks_model, table.operators)):
+    if any(operator.asks_model for operator in table.operators):
         _protect_answers(recipe.storage, table)
 
 
@@ -231,7 +231,7 @@ def _look_up_questions(
             keys = operator.plan(loaded, loaded["error"].to_pylist())
             pairs = [(loaded["sample_id"][row].as_py(), key) for row, key in keys.items()]
             histories |= answers.find_history(keys.values())
-        elif asks_model(operator) and getattr(operator, "ask", True):
+        elif operator.asks_model and (not isinstance(operator, RequestParameters) or operator.ask):
             asked = list_questions(job, index, loaded)
             pairs = [(sample_id, question.key) for question, sample_id in asked]
             histories |= find_histories(answers, asked)

@@ -18,7 +18,6 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import UnusableAnswersError
 from nextscale.infra.schema import ANSWERS_COLUMN
 from nextscale.infra.store.fence import fenced
-from nextscale.operators.operator import asks_server
 from nextscale.operators.vlm.answerer import Answerer
 from nextscale.operators.vlm.answers import hand_over, with_sample_ids
 from nextscale.operators.vlm.request import RequestParameters
@@ -166,6 +165,7 @@ class AskWorker:
 
     def _read_rows_and_answers(self, part: int) -> tuple[Split, pa.Table]:
         """Return the rows of a part, and their answers if an earlier operator has a server too."""
-        is_first = not any(map(asks_server, self._job.phase.operators[: self._index]))
+        earlier = self._job.phase.operators[: self._index]
+        is_first = not any(operator.asks_server for operator in earlier)
         spans = HANDED.empty_table() if is_first else read_spans(self._job, part)
         return split_part(self._job, part), spans

@@ -21,7 +21,6 @@ from typing import Any
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import NextscaleError, WorkerError
 from nextscale.infra.tables.answer_files import warn_of_damage
-from nextscale.operators.operator import asks_server
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.ask_worker import AskWorker, Report
 from nextscale.pipelines.engine.in_process import hold_crash_marker, start_ray_after_crash
@@ -65,7 +64,7 @@ def ask_servers(job: Job, row_counts: Mapping[int, int], costs: RunCosts) -> Non
     """
     num_rows = sum(row_counts.values())
     for index, operator in enumerate(job.phase.operators):
-        if not num_rows or not asks_server(operator):
+        if not num_rows or not operator.asks_server:
             continue
         assert isinstance(operator, RequestParameters)
         start_ray_after_crash(job)

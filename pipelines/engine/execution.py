@@ -34,7 +34,6 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.operator import asks_model, asks_server
 from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.asking import ask_servers
@@ -151,7 +150,9 @@ def run_phase(
         "followers": [follower.phase.table for follower in phase.followers],
         **costs.to_dict(retry),
     }
-    if any(map(asks_model, phase.operators)):  # Later versions can tell whether they have changed.
+    if any(
+        operator.asks_model for operator in phase.operators
+    ):  # Later versions can tell whether they have changed.
         run_details["bundled_prompts"] = digest(*list_bundled())
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
     for path in cost_files:  # The run's record now contains these costs.
@@ -210,7 +211,7 @@ def _update_parts(
     written = [number for number in outdated if number not in row_counts]
     finished |= side_tasks.map(workers.describe_part, written)
     side_tasks.map(workers.remove_precomputed, list(filter(job.precomputed_folders, parts)))
-    if any(map(asks_server, job.phase.operators)):
+    if any(operator.asks_server for operator in job.phase.operators):
         job.storage.remove(job.asked_root)
 
     # Each new part replaces the stored part, unless their content hashes (`version`) are equal.

@@ -24,7 +24,6 @@ import pyarrow.compute as pc
 from nextscale.infra.store.part_files import SUFFIX, encode
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
-from nextscale.operators.operator import asks_model
 from nextscale.pipelines.engine.job import Job, make_job, reusable_record
 from nextscale.pipelines.engine.phase_spec import Follower, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
@@ -78,8 +77,7 @@ def share_workers(phases: Sequence[PhaseT]) -> list[PhaseT]:
 def _needs_own_pass(phase: PhaseSpec) -> bool:
     """Return whether a phase has stored answers, or a limit on its requests or its failed rows."""
     return phase.pool.max_failed < 1 or any(
-        asks_model(operator) or getattr(operator, "sends_requests", False)
-        for operator in phase.operators
+        operator.asks_model or operator.sends_requests for operator in phase.operators
     )
 
 

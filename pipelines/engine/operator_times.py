@@ -80,7 +80,6 @@ def _recipe_name(operator: Operator) -> str:
     """Return an operator's name as recipes write it, such as ``clarity`` or ``my_lab:Faces``."""
     if is_custom(operator):
         return name_of(operator)
-    wrapped = getattr(operator, "operator", None)  # An adapter runs an image operator on frames.
-    if wrapped is not None:
-        return _recipe_name(wrapped)
+    if operator.wrapped is not None:
+        return _recipe_name(operator.wrapped)
     return type(operator).__module__.rpartition(".")[2]

@@ -10,7 +10,6 @@ from nextscale.infra.tables import answer_files
 from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.leases import Lease, hold
 from nextscale.infra.tables.names import Tables
-from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.trial import draw_image
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -25,7 +24,7 @@ def paying(storage: Storage, phase: PhaseSpec) -> Iterator[None]:
 
     Two copies of a recipe that start together would otherwise both pay for each answer.
     """
-    if not any(map(asks_model, phase.operators)):
+    if not any(operator.asks_model for operator in phase.operators):
         yield
         return
     storage = phase.answers_in or storage

@@ -188,7 +188,7 @@ def check_reads(place: str, columns: Iterable[str], operators: Iterable[Operator
 def check_weights(operators: Iterable[Operator]) -> None:
     """Check that weights and packages of the operators exist. Raises ConfigError."""
     for operator in operators:
-        require_packages(*getattr(operator, "packages", ()))
+        require_packages(*operator.packages)
         try:
             records.describe(operator)  # This hashes the weights, so it fails without them.
         except ValueError as error:

@@ -62,4 +62,4 @@ def prepare_questions(job: Job, index: int, loaded: pa.Table) -> pa.Table:
 def list_questions(job: Job, index: int, loaded: pa.Table) -> list[Asked]:
     """Return the questions of operator ``index`` about some loaded rows."""
     batch = prepare_questions(job, index, loaded)
-    return with_sample_ids(batch, job.phase.operators[index].questions(batch))  # type: ignore[attr-defined]
+    return with_sample_ids(batch, job.phase.operators[index].questions(batch))

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from nextscale.infra.networks.memory import local_memory_bytes
-from nextscale.operators.operator import Operator, asks_server, needs_device
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.operator import Operator, needs_device
 from nextscale.pipelines.engine.phase_spec import MULTI_IMAGE_COLUMNS
 from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
@@ -77,8 +78,7 @@ def size_pool(
 
     # More workers would multiply the request rate that an endpoint or website receives.
     sends_requests = any(
-        getattr(operator, "sends_requests", False) and not asks_server(operator)
-        for operator in operators
+        operator.sends_requests and not operator.asks_server for operator in operators
     )
     default_workers = 1 if sends_requests else None
     pool = replace(pool, num_gpus=num_gpus, workers=pool.workers or default_workers)
@@ -148,14 +148,14 @@ def estimate_worker_gb(pool: Pool, operators: Sequence[Operator]) -> float:
     needed_gb = WORKER_GB + sum_model_gb(operators)
     if _may_use_gpu(operators):
         needed_gb += TORCH_GB
-    if any(getattr(operator, "full_size", False) for operator in operators):
+    if any(isinstance(operator, Probe) and operator.full_size for operator in operators):
         needed_gb += FULL_SIZE_GB
     return pool.memory_gb or needed_gb
 
 
 def sum_model_gb(operators: Sequence[Operator]) -> float:
     """Return the memory that the operators declare for their models. Small models declare none."""
-    return sum(getattr(operator, "memory_gb", 0.0) for operator in operators)
+    return sum(operator.memory_gb for operator in operators)
 
 
 def usable_local_gb() -> float:

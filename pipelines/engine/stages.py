@@ -11,7 +11,7 @@ order, so that the bytes of a table do not depend on the stages.
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, ClassVar
 
 import pyarrow as pa
 
@@ -19,9 +19,10 @@ from nextscale.infra.schema import ANSWERS_COLUMN, CHOICES, CORRECTED, IDENTIFYI
 from nextscale.operators.operator import (
     Operator,
     apply,
-    has_two_steps,
+    infer,
     is_custom,
     needs_device,
+    postprocess,
     preprocess,
 )
 from nextscale.operators.vlm.request import RequestParameters
@@ -79,7 +80,8 @@ class Stages:
             inputs = None
             if number in self.preprocessed:
                 # A custom operator may change its inputs in place.
-                values = from_column(batch[_inputs_column(number)], is_writable=is_custom(operator))
+                is_writable = is_custom(operator.wrapped or operator)
+                values = from_column(batch[_inputs_column(number)], is_writable=is_writable)
                 # An earlier operator of this stage may have failed the row.
                 rows = zip(values, batch["error"].is_valid().to_pylist(), strict=True)
                 inputs = [None if has_failed else value for value, has_failed in rows]
@@ -93,56 +95,58 @@ class Stages:
 
 
 @dataclass(frozen=True)
-class _Forward:
+class _Infer(Operator):
     """The steps of an operator up to its network, whose outputs it stores in a column."""
 
-    operator: Any
+    wrapped: Operator
     column: str
-    needs_device = True
+    needs_device: ClassVar[bool] = True
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return tuple(self.operator.reads)
+        return tuple(self.wrapped.reads)
+
+    @property
+    def preprocess_reads(self) -> tuple[str, ...]:
+        return self.wrapped.preprocess_reads
 
     @property
     def writes(self) -> pa.Schema:
         return pa.schema([(self.column, pa.large_binary())])
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
-
     def preprocess(self, batch: pa.Table) -> list[Any]:
-        return preprocess(self.operator, batch)
+        return preprocess(self.wrapped, batch)
 
     def infer(self, batch: pa.Table, inputs: Iterable[Any]) -> pa.Table:
-        return batch.append_column(self.column, to_column(self.operator.forward(list(inputs))))
+        return batch.append_column(self.column, to_column(infer(self.wrapped, batch, list(inputs))))
 
 
 @dataclass(frozen=True)
-class _Postprocess:
-    """The step of an operator that converts the column of `_Forward` to its results."""
+class _Postprocess(Operator):
+    """The step of an operator that converts the column of `_Infer` to its results."""
 
-    operator: Any
+    wrapped: Operator
     column: str
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return (self.column, *(name for name in self.operator.reads if name not in TRANSIENT))
+        return (self.column, *(name for name in self.wrapped.reads if name not in TRANSIENT))
 
     @property
     def writes(self) -> pa.Schema:
-        return self.operator.writes
+        return self.wrapped.writes
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        outputs = from_column(batch[self.column])
-        return self.operator.postprocess(batch.drop_columns(self.column), outputs)
+        outputs = from_column(batch[self.column], is_writable=is_custom(self.wrapped))
+        return postprocess(self.wrapped, batch.drop_columns(self.column), outputs)
 
 
 def _separate_postprocessing(operators: Sequence[Operator]) -> Iterator[Operator]:
     """Yield the operators, with two steps for each that finishes its network's work on a CPU."""
     for number, operator in enumerate(operators):
-        if _may_use_gpu(operator) and not is_custom(operator) and hasattr(operator, "postprocess"):
-            yield _Forward(operator, f"_outputs_{number}")
+        has_postprocess = type(operator).postprocess is not Operator.postprocess
+        if _may_use_gpu(operator) and operator.is_divided and has_postprocess:
+            yield _Infer(operator, f"_outputs_{number}")
             yield _Postprocess(operator, f"_outputs_{number}")
         else:
             yield operator
@@ -182,9 +186,8 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
 
     preprocessed = []
     for number, operator in enumerate(device):
-        reads = getattr(operator, "preprocess_reads", operator.reads)
-        has_inputs_early = not _depends_on(reads, device[:number])
-        if _may_use_gpu(operator) and has_two_steps(operator) and has_inputs_early:
+        has_inputs_early = not _depends_on(operator.preprocess_reads, device[:number])
+        if _may_use_gpu(operator) and operator.is_divided and has_inputs_early:
             preprocessed.append(number)
     return Stages(tuple(before), tuple(device), tuple(after), tuple(preprocessed), account)
 

@@ -30,7 +30,6 @@ from nextscale.infra.schema import ERROR_TYPE, PREVIOUS
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, USES, take_used
 from nextscale.infra.tables.records import Part
-from nextscale.operators.operator import asks_server
 from nextscale.operators.vlm.stored_answers import use_answers
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.job import Job
@@ -332,7 +331,7 @@ class UnitWorker:
 
     def _with_answers(self, part: int, batch: pa.Table) -> pa.Table:
         """Add the answers that servers have given before the phase. The last part is cached."""
-        if not any(map(asks_server, self.job.phase.operators)):
+        if not any(operator.asks_server for operator in self.job.phase.operators):
             return batch
         if self.spans is None or self.spans[0] != part:
             self.spans = part, read_spans(self.job, part)

@@ -9,10 +9,11 @@ from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import doc_id
 from nextscale.operators.columns import append_results, append_rows, compute_rows
+from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class DocumentIds:
+class DocumentIds(Operator):
     """Write the task and the id of each sample's document, as a recipe of ``dataset`` does."""
 
     reads: ClassVar[tuple[str, ...]] = ("sample_id", "error")
@@ -37,7 +38,7 @@ class DocumentIds:
 
 
 @dataclass(frozen=True)
-class FailBadCaptions:
+class FailBadCaptions(Operator):
     """Fail the rows whose texts have failed a check, which the starters' rules reject too."""
 
     reads: ClassVar[tuple[str, ...]] = ("checks", "error")
@@ -55,7 +56,7 @@ def _require_no_checks(failed_checks: list[str] | None) -> None:
 
 
 @dataclass(frozen=True)
-class CodesId:
+class CodesId(Operator):
     """Write a hash of the settings of the codes, so that `write_packs` cannot mislabel them."""
 
     reads: ClassVar[tuple[str, ...]] = ("error",)

@@ -19,7 +19,7 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.source_text_similarity import SourceTextSimilarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator, encoder_of, use_encoder, with_encoders
+from nextscale.operators.operator import Operator, use_encoder, with_encoders
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
@@ -152,7 +152,7 @@ class ImageRecipe(Recipe):
         # The threshold depends on the model that scores the new captions, or else on the model that
         # scores the source's captions.
         model = self.model_of("caption_similarity")
-        encoder = encoder_of(similarity) if similarity is not None else None
+        encoder = similarity.encoder if similarity is not None else None
         if encoder:
             model = encoder.model
         rules = with_threshold(self.captions.rules, model)
@@ -233,9 +233,7 @@ def _is_added(rule: Rule) -> bool:
 def image_operators(probe: Probe, operators: Sequence[Operator]) -> tuple[Operator, ...]:
     """Return the operators, preceded by the probe that decodes images and by their encoders."""
     # A score group gets the images at the smallest size that suits its operators.
-    needed_side = max(
-        getattr(operator, "enough_pixels", probe.short_side) for operator in operators
-    )
+    needed_side = max(operator.enough_pixels or probe.short_side for operator in operators)
     if probe.crop_bars:
         needed_side = probe.short_side  # All groups must detect the same letterbox bars.
     decoder = replace(probe, short_side=min(probe.short_side, needed_side))

@@ -50,7 +50,6 @@ from nextscale.operators.operator import (
     NamedOperator,
     Operator,
     check_declaration,
-    encoder_of,
     encoders_of,
     name_of,
     use_encoder,
@@ -506,7 +505,7 @@ class Recipe:
         """
         for operator in self.listed_operators:
             if column in operator.writes.names:
-                encoder = encoder_of(operator)
+                encoder = operator.encoder
                 if encoder is not None:
                     return encoder.model
                 if isinstance(operator, ImageEmbedding):

@@ -11,7 +11,6 @@ from nextscale.infra.sql.results import ERROR_REASON
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
-from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answer_watch import suggest_fix
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.pipelines.decisions import snapshot
@@ -348,7 +347,7 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
 
 def _answer_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
     """Yield a note for each reason why generated texts are unchecked or unusable."""
-    if not any(map(asks_model, recipe.endpoints)):
+    if not any(operator.asks_model for operator in recipe.endpoints):
         return
     captions = load_record(subset.storage, Tables.CAPTIONS.of(recipe.dataset))
     if captions is None or not captions.parts:

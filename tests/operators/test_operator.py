@@ -33,7 +33,7 @@ class Section:
 
 
 @dataclass(frozen=True)
-class Add:
+class Add(Operator):
     """Returns what ``result`` makes of the batch."""
 
     reads: ClassVar[tuple[str, ...]] = ("x",)

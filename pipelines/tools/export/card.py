@@ -13,7 +13,7 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
-from nextscale.operators.operator import encoder_of, name_of
+from nextscale.operators.operator import name_of
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary.card_facts import METADATA_FIELDS, describe_rule, licence_sql
@@ -64,7 +64,7 @@ def write_card(
         for rule in (*recipe.decide.rules, *recipe.caption_rules)
     ]
     models = [
-        (name_of(operator), _model(encoder_of(operator) or operator))
+        (name_of(operator), _model(operator.encoder or operator))
         for operator in recipe.listed_operators
     ]
 

@@ -15,7 +15,6 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
-from nextscale.operators.operator import asks_model
 from nextscale.operators.vlm.answerer import find_histories
 from nextscale.operators.vlm.answers import failure
 from nextscale.operators.vlm.caption_style import GIVEN
@@ -97,7 +96,7 @@ def _bad_texts(row: Mapping[str, Any]) -> Iterator[str]:
 def _discard_in_parts(job: Job, numbers: list[int]) -> None:
     """Discard the stored answers from which some parts of the phase have their bad texts."""
     assert job.previous is not None
-    [index] = [index for index, operator in enumerate(job.phase.operators) if asks_model(operator)]
+    [index] = [index for index, operator in enumerate(job.phase.operators) if operator.asks_model]
     stored = job.open_answers()
     for number in numbers:
         bad_texts: dict[str | None, set[str]] = {}

@@ -22,7 +22,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import hold
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.operator import Operator, asks_model
+from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -150,7 +150,7 @@ def _has_generated_texts(table: Table) -> bool:
     """Return whether a table has captions or transitions that a model writes."""
     if not isinstance(table, Phase) or not Tables.CAPTIONS.includes(table.table):
         return False
-    return any(map(asks_model, table.operators))
+    return any(operator.asks_model for operator in table.operators)
 
 
 def check_choice(recipe: Recipe, choice: Retry) -> None:

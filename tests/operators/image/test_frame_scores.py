@@ -22,6 +22,7 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase_spec import is_transient
 
 LOST = {"stage": "probe", "type": "corrupt", "message": "half of it is missing"}
@@ -82,7 +83,7 @@ def test_a_clip_gets_the_hash_of_its_middle_frame(images: list[Pixels]) -> None:
 
 
 @dataclass(frozen=True)
-class Named:
+class Named(Operator):
     """An operator that reads a topic and its score from the first pixel (see `saying`)."""
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
@@ -181,7 +182,7 @@ class Brightness(ImageFeatures):
 
 
 @dataclass(frozen=True)
-class Reddest:
+class Reddest(Operator):
     """Scores features of an encoder. As in many custom operators, columns lack unit and meaning."""
 
     writes: ClassVar[pa.Schema] = pa.schema([("red", pa.float32())])

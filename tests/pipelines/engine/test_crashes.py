@@ -15,6 +15,7 @@ import ray
 from nextscale.infra.errors import WorkerError
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import execution, on_ray
 from nextscale.pipelines.engine.crashes import Board
 from nextscale.pipelines.engine.phase import Phase
@@ -47,7 +48,7 @@ class Numbers:
 
 
 @dataclass(frozen=True)
-class Twice:
+class Twice(Operator):
     """A model that logs its batches, and ends its process at some numbers in each step."""
 
     reads = ("id", "error")

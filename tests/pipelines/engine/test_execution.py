@@ -18,6 +18,7 @@ from nextscale.infra.schema import ERROR, column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.job import Job
@@ -57,7 +58,7 @@ class Numbers:
 
 
 @dataclass(frozen=True)
-class Square:
+class Square(Operator):
     """Square numbers, log the computed rows, and fail rows that are divisible by 7."""
 
     reads: ClassVar[tuple[str, ...]] = ("number",)
@@ -99,7 +100,7 @@ Square.__module__ = "nextscale.operators.square"
 
 
 @dataclass(frozen=True)
-class Negate:
+class Negate(Operator):
     reads: ClassVar[tuple[str, ...]] = ("square",)
     writes: ClassVar[pa.Schema] = pa.schema([column("negative", pa.int64(), "", "")])
 

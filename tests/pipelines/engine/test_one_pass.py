@@ -21,6 +21,7 @@ from nextscale.infra.tables.records import run_of
 from nextscale.operators.image import signature
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
@@ -46,7 +47,7 @@ RULES = [{"name": "narrow", "keep": "WIDTH >= 83 -- px"}, {"name": "dark", "keep
 
 
 @dataclass(frozen=True)
-class Mean:
+class Mean(Operator):
     """A model that logs the width of each image, and ends its process at one width."""
 
     reads = ("image", "error")

@@ -34,7 +34,7 @@ class Input:
 
 
 @dataclass(frozen=True)
-class Decode:
+class Decode(Operator):
     reads: ClassVar[tuple[str, ...]] = ("bytes",)
     writes: ClassVar[pa.Schema] = pa.schema([("image", pa.large_binary())])
     size: int = 1

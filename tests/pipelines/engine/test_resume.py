@@ -21,6 +21,7 @@ import pytest
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -47,7 +48,7 @@ class Ids:
 
 
 @dataclass(frozen=True)
-class Hash:
+class Hash(Operator):
     """Logs each row with the id of the process."""
 
     reads: ClassVar[tuple[str, ...]] = ("id", "error")

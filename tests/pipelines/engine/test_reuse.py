@@ -14,6 +14,7 @@ from nextscale.infra.schema import ERROR, REJECTIONS, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
@@ -70,7 +71,7 @@ class Files:
 
 
 @dataclass(frozen=True)
-class Read:
+class Read(Operator):
     """Records the rows that it computes, and fails the rows whose id is in ``broken``."""
 
     reads: ClassVar[tuple[str, ...]] = ("id", "bytes")

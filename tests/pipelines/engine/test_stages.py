@@ -28,7 +28,7 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.operator import FunctionOperator, with_encoders
+from nextscale.operators.operator import FunctionOperator, Operator, with_encoders
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.video.frame_selection import FrameSelection
@@ -57,7 +57,7 @@ ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 
 @dataclass(frozen=True)
-class Width:
+class Width(Operator):
     """A model whose input is the width. It kills its process once in each step of ``kills``."""
 
     reads = ("image", "error")
@@ -94,7 +94,7 @@ class Width:
 
 
 @dataclass(frozen=True)
-class Double:
+class Double(Operator):
     reads = ("half",)
     writes = pa.schema([("double", pa.int64())])
     version = 1

@@ -13,6 +13,7 @@ import ray
 from nextscale.infra.errors import PluginError
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.job import make_job
@@ -43,7 +44,7 @@ class Numbers:
 
 
 @dataclass(frozen=True)
-class Half:
+class Half(Operator):
     """An operator from outside the project with one mistake."""
 
     reads: ClassVar = ("number",)

@@ -12,6 +12,7 @@ import torch
 from PIL import Image
 
 from nextscale import Codebook, Schedules, images_of, parse_schedule
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import read_texts
 from tests.pipelines.histories.inputs import family_of, quality_of
 
@@ -105,7 +106,7 @@ def _read_contents(batch: pa.Table, column: str) -> list[int | None]:
 
 
 @dataclass(frozen=True)
-class GatedScores:
+class GatedScores(Operator):
     """An operator for a later group, which records the content and the caption that it has seen."""
 
     column: str
@@ -124,7 +125,7 @@ class GatedScores:
 
 
 @dataclass(frozen=True)
-class ContentScores:
+class ContentScores(Operator):
     """An operator that reads the content from the media, and records which rows it has scored."""
 
     column: str  # This is "image", or "bytes" for texts.

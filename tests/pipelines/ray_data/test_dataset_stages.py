@@ -16,6 +16,7 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE, sample_id
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import MODEL, chat_server, completion
 from tests.operators.conftest import model, save_clip
@@ -320,7 +321,7 @@ def test_write_packs_refuses_other_codes_only_failed_rows_and_the_folder_of_a_re
 
 
 @dataclass(frozen=True)
-class CountsLoads:
+class CountsLoads(Operator):
     reads: ClassVar = ("image",)
     writes: ClassVar = pa.schema([("model", pa.string())])
     version: ClassVar = 1

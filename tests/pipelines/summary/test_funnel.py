@@ -14,6 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, save_record
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
@@ -178,7 +179,7 @@ def test_topics_need_balancing_or_a_score(
 
 
 @dataclass(frozen=True)
-class CountFaces:
+class CountFaces(Operator):
     """A custom operator whose column has no metadata."""
 
     reads: ClassVar[tuple[str, ...]] = ("image", "key")

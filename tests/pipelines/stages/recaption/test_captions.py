@@ -18,6 +18,7 @@ from nextscale.infra.schema import column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.checks.columns import check_rules
@@ -51,7 +52,7 @@ HOSTILE = [
 
 
 @dataclasses.dataclass(frozen=True)
-class TextSimilarity:
+class TextSimilarity(Operator):
     """Replaces a model: the score depends on the length of the text."""
 
     reads: ClassVar[tuple[str, ...]] = ("image", "text", "error")

@@ -10,6 +10,7 @@ import pytest
 
 import nextscale
 from nextscale.infra.tables import leases
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.tools.reports.job_graph import divide_passes, draw_lanes, latest_runs
 from tests.pipelines.projects import HASHES, command, save_image, save_recipe, select
@@ -18,7 +19,7 @@ BURNT_S = 0.2
 
 
 @dataclass(frozen=True)
-class Burn:
+class Burn(Operator):
     """Use `BURNT_S` of CPU time for each image."""
 
     reads = ("image", "error")

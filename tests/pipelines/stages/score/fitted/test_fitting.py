@@ -12,6 +12,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.stages import inputs
 from nextscale.pipelines.stages.score.fitted.fit_filter import cross_validate, group_copies
 from nextscale.pipelines.stages.score.fitted.labels import save_labels
@@ -26,7 +27,7 @@ def group(*operators, **settings):
 
 
 @dataclass(frozen=True)
-class Area:
+class Area(Operator):
     reads = ("width", "height", "caption")
     writes = pa.schema([("area", pa.int32())])
     version = 1
