@@ -17,7 +17,9 @@ from .infra.sequence.schedules import parse_schedule as parse_schedule
 from .infra.tables.accounting import Prices as Prices
 from .lab.compare.compare import compare as compare
 from .lab.sampling.trained_model import TrainedModel as TrainedModel
+from .operators.image.transform import Transform as Transform
 from .operators.models.image_features import ImageFeatures as ImageFeatures
+from .operators.models.image_model import ImageModel as ImageModel
 from .operators.operator import Operator as Operator
 from .packing.attention import attention_mask as attention_mask
 from .packing.codebook import load_codebook as load_codebook

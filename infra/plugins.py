@@ -65,6 +65,9 @@ class Plugin:
                 f"`{name}` is not a dataclass with a method `{self.method}`: define the method "
                 "and decorate the class with @dataclass(frozen=True)"
             )
+        if inspect.isabstract(definition):
+            missing = "` and `".join(sorted(vars(definition)["__abstractmethods__"]))
+            raise ValueError(f"`{name}` is incomplete: define `{missing}`")
         return definition
 
     def is_named_after_file(self, class_: type) -> bool:

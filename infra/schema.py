@@ -71,9 +71,7 @@ ANSWERS_COLUMN = "_answers"
 """An optional input column of operators, with the answers of a server by their keys, as JSON."""
 SHOWN_PART = "shown_part"
 """An optional input column that names the part of a file which is left after decoding, or ""."""
-REPLACED_PIXELS = "_replaced_pixels"
-"""A batch has this column if a custom operator has changed its decoded images."""
-IDENTIFYING = ("content_hash", "sha256", "input_sha256", "crop", SHOWN_PART, REPLACED_PIXELS)
+IDENTIFYING = ("content_hash", "sha256", "input_sha256", "crop", SHOWN_PART)
 """The optional columns by which operators find stored answers (see `operators.vlm.shown`)."""
 ROUTED_STYLE = "routed_style"
 """An input column of captions, with the name of the first style whose `when` an image meets."""

@@ -15,6 +15,7 @@ built-in operators follow these rules:
   (`infra.draws`), and networks run on padded batches (`models.fixed_batches`).
 """
 
+import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cache
@@ -27,7 +28,7 @@ from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.loaded_code import source_of
 from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
-from nextscale.infra.schema import REPLACED_PIXELS, column, digest
+from nextscale.infra.schema import column, digest
 
 if TYPE_CHECKING:
     from builtins import property as default
@@ -50,6 +51,10 @@ else:
 
 T = TypeVar("T")
 Code = type | Callable[..., Any]
+
+# Documents are built from the source, so a score operator's changes to these would be lost.
+_MEDIA = ("bytes", "image", "thumbnail", "input_bytes", "input_image", "frames", "all_images")
+_TEXTS = ("caption", "instruction", "text")
 
 
 class Operator:
@@ -400,7 +405,7 @@ _OTHER_SCORES = (
 
 class _OperatorPlugin(Plugin):
     def is_named_after_file(self, class_: type) -> bool:
-        return "writes" in vars(class_)
+        return "writes" in vars(class_) and not inspect.isabstract(class_)
 
     def complete(self, value: Any) -> Operator:
         return with_defaults(value)
@@ -442,6 +447,8 @@ def check_declaration(operator: Operator) -> None:
         )
 
     for field in writes:
+        if is_custom(operator) and field.name in (*_MEDIA, "caption"):
+            raise ConfigError(f"operator {name_of(operator)} {_describe_replacement(field.name)}")
         # DuckDB 2.0 cannot read float16 from Arrow, and misses such values in Parquet files.
         # Embeddings are exempt, because rules do not read them.
         if "halffloat" in str(field.type) and field.name not in ("embedding", "embeddings"):
@@ -498,9 +505,6 @@ def _call_checked(
     # Restore the columns that the operator was not allowed to see.
     columns = dict(zip(batch.column_names, batch.columns, strict=True))
     columns |= dict(zip(result.column_names, result.columns, strict=True))
-    decoded = {"image", "input_image"}.intersection(batch.column_names)
-    if not all(columns[name].equals(batch[name]) for name in decoded):
-        columns[REPLACED_PIXELS] = pa.nulls(len(batch))  # Answers about the files are not valid.
     return _remove_nan(pa.table(columns), operator.writes)
 
 
@@ -588,4 +592,16 @@ def _find_result_problem(operator: Operator, batch: pa.Table, result: Any) -> st
             return f"removed the column `{name}`: operators only add columns"
         if name == "sample_id" and result[name] != batch[name]:
             return "changed the order of the rows: keep it"
+        if name in _MEDIA and not result[name].equals(batch[name]):
+            return _describe_replacement(name)
+        if name in _TEXTS and result[name].to_pylist() != batch[name].to_pylist():
+            return _describe_replacement(name)
     return None
+
+
+def _describe_replacement(name: str) -> str:
+    """Describe why a score operator must not replace a column, and what to do instead."""
+    fix = "`documents.transforms`"
+    if name in _TEXTS:
+        fix = "a new column in the templates of `documents.text`"
+    return f"replaces `{name}`, which would change no document: use {fix}"

@@ -18,6 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import (
     Operator,
     apply,
@@ -156,7 +157,8 @@ class FrameScores(Operator):
     @property
     def is_divided(self) -> bool:
         """Whether the operator has its own network, whose inputs a CPU worker can prepare."""
-        return self.operator.is_divided and not self.encoder and not is_custom(self.operator)
+        is_known = not is_custom(self.operator) or isinstance(self.operator, ImageModel)
+        return self.operator.is_divided and not self.encoder and is_known
 
     @property
     def _takes_highest(self) -> bool:

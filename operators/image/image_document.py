@@ -17,8 +17,9 @@ from nextscale.operators.image.blurred_boxes import read_boxes
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
+from nextscale.operators.image.transform import Transform, chain_transforms
 from nextscale.operators.metadata_fields import parse_metadata, text_at
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Code, Operator
 
 TASKS = ("t2i", "i2t")
 
@@ -37,7 +38,8 @@ class ImageText(Operator):
 
     The image is cropped by `operators.image.level_image`. A row fails with type
     ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
-    would be cropped away, ``bad_boxes`` if it is unclear what to blur, and ``no_text`` if its text
+    would be cropped away, ``bad_boxes`` if it is unclear what to blur, ``transform`` if one raises,
+    and ``no_text`` if its text
     is empty. With ``allow_no_text``, such a ``t2i`` document is the image alone, as if packing had
     dropped its prompt.
 
@@ -67,6 +69,7 @@ class ImageText(Operator):
     # adjusted to the cropped image, unless this is `ignore`.
     coordinates: Unit = "auto"
     blur_boxes: str | None = None  # Metadata field with bounding boxes to blur, such as faces.
+    transforms: tuple[Transform, ...] = ()  # Functions that change each image before it is resized.
     originals: bool = False  # Whether to keep whole images at their original size, for exports.
 
     def __post_init__(self) -> None:
@@ -95,7 +98,7 @@ class ImageText(Operator):
 
     @property
     def _columns(self) -> tuple[str, ...]:
-        """The distinct columns that are needed to fill the templates, crop bars and blur boxes."""
+        """The distinct columns that are needed to fill the templates, and to change the image."""
         columns = list(self.text_columns)
         if self.crop_bars:
             columns.append("crop")
@@ -103,7 +106,17 @@ class ImageText(Operator):
             columns.append(SOURCE_TEXTS)
         if self.blur_boxes:
             columns.append("metadata")
+        columns += self.transform_columns
         return tuple(dict.fromkeys(columns))
+
+    @property
+    def transform_columns(self) -> tuple[str, ...]:
+        """The distinct columns that the transforms read."""
+        return tuple(dict.fromkeys(name for item in self.transforms for name in item.reads))
+
+    @property
+    def code(self) -> tuple[Code, ...]:
+        return (type(self), *(transform.function for transform in self.transforms))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
@@ -133,7 +146,8 @@ class ImageText(Operator):
         text[CHOICES] = _fill_choices(templates, row)
 
         boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
-        cropped = self._cropper.of_file(data.as_py(), row.get("crop"), boxes)
+        change = chain_transforms(self.transforms, row)
+        cropped = self._cropper.of_file(data.as_py(), row.get("crop"), boxes, change)
         image = {"kind": "image"} | cropped | sample
         text = self._follow_crop(text, image)
 

@@ -16,6 +16,7 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size, nearest_size
 from nextscale.operators.image.blurred_boxes import Boxes
 from nextscale.operators.image.borders import Bars
+from nextscale.operators.image.transform import Change
 
 # Images between 1:4 and 4:1 lose at most 7.4% at levels from 256, and 18% at level 64. This limit
 # rejects aspect ratios beyond 1:5.7, or beyond 1:1.4 if the tokenizer only accepts squares.
@@ -128,7 +129,11 @@ class LevelImage:
         return {"image": data, "width": width, "height": height, "cropped": cropped}
 
     def of_file(
-        self, data: bytes, crop: str | None = None, boxes: Boxes | None = None
+        self,
+        data: bytes,
+        crop: str | None = None,
+        boxes: Boxes | None = None,
+        change: Change | None = None,
     ) -> dict[str, Any]:
         """Decode an image file, and convert it to a JPEG with one of the level's sizes.
 
@@ -136,6 +141,7 @@ class LevelImage:
             data: The encoded image.
             crop: The content without letterbox bars, as WIDTHxHEIGHT+LEFT+TOP from `Probe`.
             boxes: Regions to blur, such as faces.
+            change: The user's transforms, which get the image without its bars.
 
         Returns:
             The fields from `cut`, and a ``placement`` for adjusting coordinates in texts. The
@@ -157,6 +163,8 @@ class LevelImage:
         if reduced_height < target_height or reduced_width < target_width:
             decoded = decode(data)  # With an extreme aspect ratio, the reduced image is too small.
         rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
+        if change:
+            rgb = change(rgb)
 
         box = centre_crop((top, left, height, width), (height, width), target)
         placement = Placement((decoded.height, decoded.width), box, target)

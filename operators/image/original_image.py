@@ -14,13 +14,18 @@ from nextscale.infra.schema import COORDINATES_LOST, PACK_LIMITS
 from nextscale.operators.image.blurred_boxes import Boxes
 from nextscale.operators.image.borders import Bars
 from nextscale.operators.image.level_image import Placement
+from nextscale.operators.image.transform import Change
 
 
 class OriginalImage:
     """Replaces `LevelImage` to keep the size and shape of images."""
 
     def of_file(
-        self, data: bytes, crop: str | None = None, boxes: Boxes | None = None
+        self,
+        data: bytes,
+        crop: str | None = None,
+        boxes: Boxes | None = None,
+        change: Change | None = None,
     ) -> dict[str, Any]:
         """Convert an image to a JPEG, PNG or WebP without metadata. Re-encode it only if necessary.
 
@@ -28,6 +33,7 @@ class OriginalImage:
             data: The encoded image.
             crop: The content without letterbox bars, as WIDTHxHEIGHT+LEFT+TOP from `Probe`.
             boxes: Regions to blur, such as faces.
+            change: The user's transforms, which get the image without its bars.
 
         Returns:
             The same segment fields as `LevelImage.of_file`.
@@ -37,7 +43,7 @@ class OriginalImage:
         """
         from nextscale.infra.image import portable  # This imports Pillow.
 
-        changes_pixels = bool(crop or boxes)
+        changes_pixels = bool(crop or boxes or change)
         # `copy_portable` returns None if other programs would decode the file differently.
         file = None if changes_pixels else portable.copy_portable(data)
         if file:
@@ -47,6 +53,8 @@ class OriginalImage:
             decoded = decode(data)
             bars = Bars.parse(crop)
             rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
+            if change:
+                rgb = change(rgb)
             file = portable.encode_portable(rgb, data, decoded.format)
             original_size = decoded.height, decoded.width
             crop_box = bars.box(*original_size)

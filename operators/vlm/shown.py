@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.pixels import Pixels, decode, from_struct
-from nextscale.infra.schema import REPLACED_PIXELS, hash_file
+from nextscale.infra.schema import hash_file
 from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.operators.columns import KeptFrame
 from nextscale.operators.image.probe import Probe
@@ -76,7 +76,7 @@ def show_file(data: bytes, probe: Probe, crop: str | None, short_side: int = SHO
 def show_column(batch: pa.Table, name: str, short_side: int = SHORT_SIDE) -> list[Shown | None]:
     """Show each image of a decoded column. Without the hash of its file, its pixels identify it."""
     hash_column = _HASH_COLUMNS.get(name)
-    has_files = hash_column in batch.column_names and REPLACED_PIXELS not in batch.column_names
+    has_files = hash_column in batch.column_names
     hashes = batch[hash_column].to_pylist() if has_files else [None] * len(batch)
     crops = batch["crop"].to_pylist() if "crop" in batch.column_names else [None] * len(batch)
 

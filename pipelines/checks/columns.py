@@ -23,7 +23,7 @@ from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import RULES_GATE, Recipe, score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import find_modality
-from nextscale.pipelines.stages.build_documents.images import text_scores
+from nextscale.pipelines.stages.build_documents.images import select_scores
 from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS
 from nextscale.pipelines.stages.recaption.images import (
     caption_schema,
@@ -53,7 +53,7 @@ def _check_image_rules(recipe: ImageRecipe) -> None:
 
     for place, names in (
         ("captions: a prompt or a transcription", prompt_scores(recipe)),
-        ("documents.text", text_scores(recipe)),
+        ("documents.text", select_scores(recipe.documents.operator.text_columns)),
     ):
         for name in names:
             if name not in columns.names:
@@ -62,6 +62,12 @@ def _check_image_rules(recipe: ImageRecipe) -> None:
                     f"operator, write {{metadata.{name}}} for a column of the source, or "
                     f"choose one of {', '.join((*SAMPLE_COLUMNS, 'text'))}"
                 )
+    for name in select_scores(recipe.documents.operator.transform_columns):
+        if name not in columns.names:
+            raise ConfigError(
+                f"documents.transforms reads `{name}`, which no operator of `scores` writes: add "
+                f"its operator, or choose one of {', '.join(columns.names)}"
+            )
 
 
 @check_rules.register

@@ -44,7 +44,7 @@ def _check_image_inputs(recipe: ImageRecipe) -> Listings:
         recipe,
         with_encoders(caption_scorers(recipe)),
         needs_captions=reads_given_captions(recipe),
-        shows_faces=not recipe.documents.blur_boxes,
+        shows_faces=not (recipe.documents.blur_boxes or recipe.documents.transforms),
     )
     _check_metadata_fields(recipe, listings)
     return listings

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.schema import ANSWERS_COLUMN, CHOICES, CORRECTED, IDENTIFYING
+from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import (
     Operator,
     apply,
@@ -80,7 +81,7 @@ class Stages:
             inputs = None
             if number in self.preprocessed:
                 # A custom operator may change its inputs in place.
-                is_writable = is_custom(operator.wrapped or operator)
+                is_writable = _is_opaque(operator.wrapped or operator)
                 values = from_column(batch[_inputs_column(number)], is_writable=is_writable)
                 # An earlier operator of this stage may have failed the row.
                 rows = zip(values, batch["error"].is_valid().to_pylist(), strict=True)
@@ -166,7 +167,7 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
     before: list[Operator] = []
     later: list[Operator] = []
     for operator in _separate_postprocessing(operators):
-        keeps_position = bool(later) and is_custom(operator)
+        keeps_position = bool(later) and _is_opaque(operator)
         if _may_use_gpu(operator) or keeps_position or _depends_on(operator.reads, later):
             later.append(operator)
         else:
@@ -177,7 +178,7 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
     after: list[Operator] = []
     for operator in reversed(later):
         is_needed = any(
-            is_custom(other) or _depends_on(other.reads, [operator]) for other in device
+            _is_opaque(other) or _depends_on(other.reads, [operator]) for other in device
         )
         # Decoded media are too large to send to a further stage.
         keeps_media = bool(device) and not set(TRANSIENT).isdisjoint(operator.reads)
@@ -211,10 +212,15 @@ def _may_use_gpu(operator: Operator) -> bool:
     return needs_device(operator) is not False  # With None, the pool's settings decide.
 
 
+def _is_opaque(operator: Operator) -> bool:
+    """Return whether a user's code sees the batch, and could change more than it declares."""
+    return is_custom(operator) and not isinstance(operator, ImageModel)
+
+
 def _depends_on(reads: Iterable[str], operators: Sequence[Operator]) -> bool:
     """Return whether reading some columns must wait for the operators.
 
-    A custom operator may change columns that it does not declare, so nothing moves across it.
+    Nothing moves across an operator that may change columns which it does not declare.
     """
     written = {name for operator in operators for name in operator.writes.names}
-    return not written.isdisjoint(reads) or any(map(is_custom, operators))
+    return not written.isdisjoint(reads) or any(map(_is_opaque, operators))

@@ -19,7 +19,8 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.source_text_similarity import SourceTextSimilarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator, use_encoder, with_encoders
+from nextscale.operators.image.transform import Transform
+from nextscale.operators.operator import Code, Operator, use_encoder, with_encoders
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
@@ -78,6 +79,9 @@ class ImageDocuments(LevelDocuments):
     # A field of the metadata, such as `face_bboxes`, with boxes [x0, y0, x1, y1] from 0 to 1 or in
     # pixels. They are blurred in documents and exports.
     blur_boxes: str | None = None
+    # Your functions that change each image in documents and exports, as `module:function` or as a
+    # section with `use`.
+    transforms: tuple[Transform | str, ...] = ()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -98,6 +102,9 @@ class ImageDocuments(LevelDocuments):
             allow_no_text=self.allow_no_text,
             coordinates=self.coordinates,
             blur_boxes=self.blur_boxes,
+            transforms=tuple(
+                Transform(item) if isinstance(item, str) else item for item in self.transforms
+            ),
         )
 
     @property
@@ -180,6 +187,10 @@ class ImageRecipe(Recipe):
         if has_only_given and not section.has_other_text and not section.allow_no_text:
             conditions.append(f"NOT {_HAS_NO_CAPTION}")
         return conditions
+
+    @property
+    def code(self) -> list[Code]:
+        return [*super().code, *self.documents.operator.code]
 
     @property
     def level(self) -> int:

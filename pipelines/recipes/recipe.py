@@ -46,10 +46,11 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import SIGLIP2, default_threshold
 from nextscale.operators.operator import (
-    FunctionOperator,
+    Code,
     NamedOperator,
     Operator,
     check_declaration,
+    code_of,
     encoders_of,
     name_of,
     use_encoder,
@@ -706,19 +707,16 @@ class Recipe:
         return tuple(endpoint.api_key_env for endpoint in endpoints if endpoint.api_key_env)
 
     @property
+    def code(self) -> list[Code]:
+        """The classes and functions that the recipe names."""
+        operators = [*self.listed_operators, *(self.evaluate.operators or ())]
+        functions = [load(self.evaluate.function)] if self.evaluate.function else []
+        return [type(self.tokenizer), *code_of(operators), *functions]
+
+    @property
     def modules(self) -> tuple[ModuleType, ...]:
         """The modules of all custom code, which a cluster's workers need."""
-        operators = self.listed_operators + list(self.evaluate.operators or ())
-        import_paths = [
-            operator.function for operator in operators if isinstance(operator, FunctionOperator)
-        ]
-        if self.evaluate.function:
-            import_paths.append(self.evaluate.function)
-
-        definitions: list[Any] = [type(self.tokenizer)]
-        definitions += [type(operator) for operator in operators]
-        definitions += [load(path) for path in import_paths]
-        modules = dict.fromkeys(top_module(item) for item in definitions if not is_built_in(item))
+        modules = dict.fromkeys(top_module(item) for item in self.code if not is_built_in(item))
         # Ray pickles the classes of the main script by itself.
         return tuple(module for module in modules if module.__name__ != "__main__")
 

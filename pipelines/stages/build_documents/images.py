@@ -1,5 +1,6 @@
 """The stage `build_documents` for images: a cropped image and its text (paper, 5.1 and 5.2)."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from nextscale.infra.draws import Purpose
@@ -21,10 +22,9 @@ def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> TableR
     return write_documents(run, document_phase(run.recipe, *captioned))
 
 
-def text_scores(recipe: ImageRecipe) -> tuple[str, ...]:
-    """Return the score columns that the documents' text templates refer to."""
-    names = recipe.documents.operator.text_columns
-    return tuple(name for name in names if name not in (*SAMPLE_COLUMNS, "text"))
+def select_scores(columns: Iterable[str]) -> tuple[str, ...]:
+    """Return the scores among the columns that templates or transforms read."""
+    return tuple(name for name in dict.fromkeys(columns) if name not in (*SAMPLE_COLUMNS, "text"))
 
 
 def document_phase(
@@ -44,10 +44,8 @@ def document_phase(
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     # Cropping an image's bars needs the score `crop`, which only exists if images are scored.
     crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
-    score_names = text_scores(recipe)
-    if crop_bars:
-        score_names += ("crop",)
-    scores = score_columns(recipe, curated, score_names)
+    read = (*section.operator.text_columns, *section.operator.transform_columns)
+    scores = score_columns(recipe, curated, select_scores((*read, "crop") if crop_bars else read))
     operator = replace(
         section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
     )

@@ -15,6 +15,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.operator import name_of
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary.card_facts import METADATA_FIELDS, describe_rule, licence_sql
 from nextscale.pipelines.summary.funnel import NOT_SAMPLES
@@ -152,14 +153,20 @@ def _describe(recipe: Recipe, settings: Settings) -> str:
         fields = "all"
     else:
         fields = ", ".join(f"`{field}`" for field in settings.fields) or "none"
-    documents = getattr(recipe, "documents", None)
-    boxes = getattr(documents, "blur_boxes", "")
+    changes = []
+    if isinstance(recipe, ImageRecipe):
+        document = recipe.documents.operator
+        if document.blur_boxes:
+            changes.append(f"The boxes in `{document.blur_boxes}` are blurred.")
+        changes += [
+            f"The function `{item.use}` has changed the images." for item in document.transforms
+        ]
     return " ".join(
         [
             f"The files have {size}, without EXIF data or other tags.",
             "`key` is the name of a sample in its source.",
             f"Fields of the metadata: {fields}.",
-            f"The boxes in `{boxes}` are blurred." if boxes else "No faces are blurred.",
+            *(changes or ["No faces are blurred."]),
         ]
     )
 
