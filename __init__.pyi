@@ -42,6 +42,7 @@ from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
 from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
 from .pipelines.engine.pool import Pool as Pool
+from .pipelines.ray_data.conditions import filter_rows as filter_rows
 from .pipelines.ray_data.resample import resample as resample
 from .pipelines.ray_data.stages import add_ids as add_ids
 from .pipelines.ray_data.stages import build_clip_documents as build_clip_documents

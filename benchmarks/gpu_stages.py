@@ -1,6 +1,7 @@
 """How busy a simulated GPU is with three stages, and with one fused stage.
 
     python -m benchmarks.gpu_stages decode     # real JPEGs of 3 megapixels, on 2 cores
+    python -m benchmarks.gpu_stages model      # the same with an ImageModel, and default settings
     python -m benchmarks.gpu_stages nodes      # slow preparation, 12 CPUs on two nodes
     python -m benchmarks.gpu_stages index      # 64 tars on S3 with 50 ms of latency
     python -m benchmarks.gpu_stages real       # SigLIP 2 and codes on this machine's GPUs
@@ -31,6 +32,7 @@ from skimage import data
 
 from nextscale.infra.cluster import session
 from nextscale.infra.image.pixels import decode, images_of, resize_crop
+from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import on_ray
@@ -66,6 +68,28 @@ class Device(Operator):
         return batch.append_column("mean", pa.array([x[0, 0, 0] for x in inputs], pa.float32()))
 
 
+@dataclass(frozen=True)
+class Model(ImageModel):
+    columns = ("mean",)
+    version = 1
+
+    log: str = ""
+    device_s: float = 0.0  # per image
+
+    def to_input(self, image):
+        return resize_crop(image, 224, 224)[0]
+
+    def load(self, device):
+        return None
+
+    def score(self, network, inputs):
+        started_s = time.time()
+        time.sleep(self.device_s * len(inputs))
+        with open(self.log, "a") as file:
+            file.write(f"{started_s} {time.time()}\n")
+        return inputs[:, 0, 0, 0]
+
+
 def write_images(folder: Path, count: int, size: tuple[int, int]) -> bytes:
     folder.mkdir()
     image = np.asarray(Image.fromarray(data.astronaut()).resize(size, Image.Resampling.BICUBIC))
@@ -78,7 +102,9 @@ def write_images(folder: Path, count: int, size: tuple[int, int]) -> bytes:
     return (folder / "0.jpg").read_bytes()
 
 
-def busy_fraction(folder: Path, name: str, device: Device, unit_rows: int = 256) -> float:
+def busy_fraction(
+    folder: Path, name: str, device: Device | Model, unit_rows: int | None = None
+) -> float:
     device = replace(device, log=str(folder / f"{name}.log"))
     group = {"name": name, "operators": [device], "pool": {"unit_rows": unit_rows}}
     source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
@@ -96,13 +122,27 @@ def busy_fraction(folder: Path, name: str, device: Device, unit_rows: int = 256)
     return float(share)
 
 
-def measure_decoding(folder: Path, num_images: int = 2048) -> None:
+def write_camera_images(folder: Path, num_images: int) -> float:
+    """Write large JPEGs, and return the CPU seconds in which one is decoded and resized."""
     file = write_images(folder / "images", num_images, (2000, 1500))
     started_s = time.process_time()
     for _ in range(50):
         resize_crop(decode(file, 512).rgb, 224, 224)
     image_s = (time.process_time() - started_s) / 50
     print(f"one core needs {image_s * 1000:.1f} ms per image")
+    return image_s
+
+
+def measure_model(folder: Path, num_images: int = 4096) -> None:
+    image_s = write_camera_images(folder, num_images)
+    # Batches have the size that a GPU gets by default.
+    model = Model(str(folder / "images/0.jpg"), batch_rows=32, device_s=image_s)
+    with session(num_cpus=2):
+        busy_fraction(folder, "stages", model)
+
+
+def measure_decoding(folder: Path, num_images: int = 2048) -> None:
+    image_s = write_camera_images(folder, num_images)
     with session(num_cpus=2):
         for name in ("fused", "stages"):
             busy_fraction(folder, name, Device("", 0.7 * image_s), 64)
@@ -181,6 +221,7 @@ if __name__ == "__main__":
     os.environ["RAY_OVERRIDE_RESOURCES"] = '{"GPU": 1}'
     cases = {
         "decode": measure_decoding,
+        "model": measure_model,
         "nodes": measure_nodes,
         "index": measure_indexing,
         "real": measure_real,

@@ -10,11 +10,10 @@ from typing import ClassVar
 import pyarrow as pa
 
 import nextscale
-from nextscale.operators.operator import Operator
 
 
 @dataclass(frozen=True)
-class Brightness(Operator):
+class Brightness(nextscale.Operator):
     """Write ``brightness``, the mean of all pixels from 0 to 1."""
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")

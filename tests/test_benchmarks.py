@@ -123,6 +123,7 @@ CASES = {
         r"with minus without caption, wrong caption: AUC #, \d of the highest 1",
     ),
     "gpu_stages-decode": Case("gpu_stages decode 2", r"fused +busy #%(?s:.*)stages +busy #%"),
+    "gpu_stages-model": Case("gpu_stages model 2", r"stages +busy #%"),
     "gpu_stages-index": Case("gpu_stages index 2", r"one worker # s, all # s: # times as fast"),
     "gpu_stages-nodes": Case("gpu_stages nodes 2", r"# times as many images per GPU hour"),
     "growth": Case(

@@ -157,10 +157,7 @@ def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:
-    # The guide has two YAML blocks. The operators of both are joined in one recipe.
-    class_example, function_example = map(yaml.safe_load, blocks(OWN_OPERATOR, "yaml"))
-    class_example["scores"][0]["operators"] += function_example["scores"][0]["operators"]
-    recipe = build_recipe(class_example)
+    recipe = build_recipe(BASE | yaml.safe_load(blocks(OWN_OPERATOR, "yaml")[1]))
     data = pa.array([(photos / "rocket.jpg").read_bytes()], pa.large_binary())
     batch = pa.table({"bytes": data, "caption": ["A rocket"], "error": pa.nulls(1, ERROR_TYPE)})
     for operator in recipe.score_operators(recipe.scores[0]):

@@ -208,7 +208,9 @@ def _fill(templates: tuple[str, ...], row: Mapping[str, Any]) -> str:
     def value_of(name: str) -> str | None:
         # A name is a column, or a path into the metadata, such as "metadata.title".
         column, *path = name.split(".")
-        return text_at(_metadata_of_text(row), path) if path else row[column]
+        if path:
+            return text_at(_metadata_of_text(row), path)
+        return None if row[column] is None else str(row[column])
 
     parts = []
     for template in templates:

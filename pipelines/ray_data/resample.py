@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import duckdb
@@ -19,7 +20,8 @@ from nextscale.pipelines.decisions.balance import (
     prepare_quota,
     repeats_sql,
 )
-from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
+from nextscale.pipelines.ray_data.forms import check_columns, errors_of, known_schema
+from nextscale.pipelines.ray_data.steps import worker_errors
 from nextscale.pipelines.stages.inputs import passes_gate
 
 if TYPE_CHECKING:
@@ -31,7 +33,11 @@ _TOPICS = pa.schema({"topic": pa.string(), "sample_id": pa.string()})
 
 
 def resample(
-    dataset: "Dataset", settings: Balance | Mapping[str, Any], *, materialize: bool = True
+    dataset: "Dataset",
+    settings: Balance | Mapping[str, Any] | None = None,
+    *,
+    materialize: bool = True,
+    **keys: Any,
 ) -> "Dataset":
     """Drop rows of frequent topics, as a recipe does with the same ids (paper, 5.2 and 5.4).
 
@@ -40,16 +46,17 @@ def resample(
 
     Args:
         dataset: A dataset with ``sample_id``, and with ``topic`` from the operator `topics`.
-        settings: The section ``decide.balance`` of a recipe, such as ``{"share": 0.9}``. Its
-            ``by`` must be the name of a column. With ``level``, only the rows whose ``width`` and
-            ``height`` suit this resolution are counted.
+        settings: The whole section ``decide.balance`` of a recipe.
         materialize: Whether to keep all rows in Ray's object store, so that they are computed only
             once. For large data, write the scored rows to Parquet, read them again, and pass False.
+        keys: Keys of that section, such as ``share=0.9``. ``by`` must be the name of a column. With
+            ``level``, only the images that are large enough for this resolution are counted.
 
     Raises:
         ConfigError: The settings are invalid or repeat rows, or a column is missing.
     """
-    balance = convert(settings, Balance, "balance")
+    section = asdict(settings) if isinstance(settings, Balance) else settings or {}
+    balance = convert({**section, **keys}, Balance, "balance")
     if balance.max_repeats > 1:
         raise ConfigError(
             f"resample: max_repeats is {balance.max_repeats}, but only recipes repeat rows: use 1"

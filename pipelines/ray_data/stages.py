@@ -1,41 +1,53 @@
 """The stages of the DAGs as functions from a Ray dataset to a Ray dataset.
 
-They run the operators of recipes, and their ``settings`` are sections of recipes. A row that cannot
-be processed gets an ``error`` (stage, type, message), and later stages pass it on. Other columns
-stay, unless a stage writes one of the same name. `resample` and `write_packs` have their own files.
+They run the operators of recipes, and their keyword arguments are the keys of a recipe's sections.
+A row that cannot be processed gets an ``error`` (stage, type, message), and later stages pass it
+on. Other columns stay, unless a stage writes one of the same name. `filter_rows`, `resample` and
+`write_packs` have their own files.
 """
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DOCUMENTS, SOURCE_TEXTS, sample_id
+from nextscale.infra.schema import (
+    CHOICES,
+    DOCUMENTS,
+    ROUTED_STYLE,
+    SOURCE_TEXTS,
+    hash_file,
+    sample_id,
+)
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.answer_files import has_former_answers
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
-from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator, with_encoders
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.video.clip_document import TASK, ClipDocument
-from nextscale.operators.vlm.transitions import TRANSITIONS
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.request import RequestParameters
+from nextscale.operators.vlm.transitions import TRANSITIONS, Transitions
 from nextscale.pipelines.ray_data.bookkeeping import CodesId, DocumentIds, FailBadCaptions
+from nextscale.pipelines.ray_data.forms import has_objects, known_schema, to_image_files
 from nextscale.pipelines.ray_data.steps import (
     Media,
     Step,
-    known_schema,
     map_step,
-    require_columns,
     results_of,
 )
-from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.ray_data.texts import read_final_texts, route_rows
+from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
-from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.videos import Frames, VideoRecipe
+from nextscale.pipelines.stages.build_documents.images import document_operator, document_tasks
+from nextscale.pipelines.stages.inputs import DocumentTasks
+from nextscale.pipelines.stages.recaption.images import caption_operator, prompt_scores
 from nextscale.pipelines.stages.select_frames import frame_operators
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
@@ -48,15 +60,20 @@ R = TypeVar("R", bound=Recipe)
 Operators = Sequence[Operator | str | Mapping[str, Any]]
 """Objects, names or sections, as in a recipe: ``["clarity", {"use": "topics", "floor": 0.2}]``."""
 Settings = Mapping[str, Any] | None
-"""The keys and values of a section of a recipe."""
+"""A whole section of a recipe. Keyword arguments add to its keys."""
 Workspace = str | os.PathLike[str] | None
 """A folder or bucket that stores the answers of models, such as the workspace of a recipe."""
 
 DEFAULT_NAME = "data"
+# These keyword arguments go to `map_batches`, unless the stage's section has a key of this name.
+_RAY_OPTIONS = frozenset(
+    "num_cpus num_gpus memory resources accelerator_type label_selector runtime_env compute "
+    "concurrency max_retries retry_exceptions batch_size".split()
+)
 _WHOLE_VIDEO = {"start_s": None, "end_s": None}
 
 
-def add_ids(dataset: "Dataset", key: str = "path", source: str = DEFAULT_NAME) -> "Dataset":
+def add_ids(dataset: "Dataset", key: str | None = None, source: str = DEFAULT_NAME) -> "Dataset":
     """Add the columns ``sample_id`` and ``source``. The id seeds all random choices for a row.
 
     A recipe gives the same id to the sample with this key, in a source of this name. A dataset that
@@ -64,17 +81,18 @@ def add_ids(dataset: "Dataset", key: str = "path", source: str = DEFAULT_NAME) -
 
     Args:
         dataset: Any dataset.
-        key: A column whose values are unique, such as the paths of files.
+        key: A column whose values are unique, such as names or the images themselves. The default
+            is ``path``, or the shard and the key of a row from ``read_webdataset``.
         source: The name of the data's origin, which distinguishes equal keys.
     """
+    folder = os.getcwd()
     schema = known_schema(dataset)
     if schema is not None:
-        require_columns("add_ids", schema, [key])
+        _list_keys(pa.Table.from_batches([], schema), key, folder)
 
     def index_sources(batch: pa.Table) -> pa.Table:
-        require_columns("add_ids", batch.schema, [key])
         # A row without a key gets no id, and fails when its document is built.
-        keys = batch[key].to_pylist()
+        keys = _list_keys(batch, key, folder)
         ids = [None if value is None else sample_id(source, str(value)) for value in keys]
         columns = dict(zip(batch.column_names, batch.columns, strict=True))
         columns["sample_id"] = pa.array(ids, pa.string())
@@ -85,10 +103,28 @@ def add_ids(dataset: "Dataset", key: str = "path", source: str = DEFAULT_NAME) -
     return dataset.map_batches(index_sources, batch_format="pyarrow", batch_size=None)
 
 
+def _list_keys(batch: pa.Table, key: str | None, folder: str) -> list[Any]:
+    """Return a value that identifies each row. Raises ConfigError if the column is missing."""
+    if key is None and {"__url__", "__key__"}.issubset(batch.column_names):
+        rows = zip(batch["__url__"].to_pylist(), batch["__key__"].to_pylist(), strict=True)
+        return [f"{shard}/{name}" for shard, name in rows]
+    if (key or "path") not in batch.column_names:
+        raise ConfigError(
+            f"add_ids: the dataset has no column `{key or 'path'}`: set `key` to one of "
+            f"{', '.join(batch.column_names)}"
+        )
+    values = batch[key or "path"]
+    is_image = pa.types.is_struct(values.type) and "bytes" in values.type.names
+    if not (is_image or has_objects(values.type)):
+        return values.to_pylist()
+    files = to_image_files(values, [None] * len(batch), folder).to_pylist()
+    return [hash_file(file) if file else None for file in files]
+
+
 def score_images(
     dataset: "Dataset",
     operators: Operators,
-    column: str = "bytes",
+    column: str | None = None,
     batch_rows: int = 64,
     *,
     encoder: ImageFeatures | str | None = None,
@@ -101,11 +137,11 @@ def score_images(
     Each image is decoded once, equal encoders run once, and each process loads its models once.
 
     Args:
-        dataset: A dataset with encoded image files, such as the result of
-            ``ray.data.read_binary_files``. Operators may read its other columns, such as
-            ``caption``.
+        dataset: A dataset with images, as files, as pixels or as Hugging Face's structs. Operators
+            may read its other columns, such as ``caption``.
         operators: Operator objects, names or recipe sections (see `Operators`).
-        column: The column that contains the image files.
+        column: The column with the images. By default, it is ``bytes`` or ``image``, or else any of
+            ``jpg``, ``jpeg``, ``png`` and ``webp``.
         batch_rows: The number of rows that an operator receives at once.
         encoder: The operators' image encoder, such as "google/siglip2-base-patch16-224". Without
             it, they use small bundled models.
@@ -189,14 +225,15 @@ def select_frames(
     """Select the frames of each clip by RAFT's optical flow (paper, 5.4).
 
     The new column ``candidates`` has the motion of all candidate frames, and the kept ones as JPEG
-    files in a size of the tokenizer. ``codes`` are the settings for `extract_codes`, and
-    ``settings`` is the section ``frames`` of a recipe. The other arguments and the errors are the
-    same as for `score_clips`.
+    files in a size of the tokenizer. ``codes`` are the settings for `extract_codes`, and further
+    keyword arguments are the keys of a recipe's section ``frames``, such as ``every_s=0.5``. The
+    other arguments and the errors are the same as for `score_clips`.
     """
+    settings, options = _split_options(Frames, settings, options)
     recipe = _build_recipe(
         VideoRecipe,
         clips={"probe": {"crop_bars": crop_bars}},
-        frames=settings or {},
+        frames=settings,
         documents={"level": codes.level},
         tokenizer=codes.tokenizer,
     )
@@ -208,8 +245,8 @@ def select_frames(
 
 def recaption_images(
     dataset: "Dataset",
-    settings: Settings,
-    column: str = "bytes",
+    settings: Settings = None,
+    column: str | None = None,
     batch_rows: int = 64,
     *,
     encoder: ImageFeatures | str | None = None,
@@ -219,8 +256,9 @@ def recaption_images(
 ) -> "Dataset":
     """Let a vision-language model write the column ``text`` for each image (paper, 5.2).
 
-    ``settings`` is the section ``captions.operator`` of a recipe, such as ``{"engine": "openai",
-    "base_url": URL, "model": NAME}``. Prompts and the engine `given` read the column ``caption``.
+    Further keyword arguments are the keys of a recipe's section ``captions.operator``, such as
+    ``engine="openai", base_url=URL, model=NAME``. The given captions are in the first of the
+    columns ``caption``, ``text``, ``txt`` and ``prompt``, and are cleaned as in a recipe.
     With an ``encoder``, each text is compared with its image. If a text fails a check, the row gets
     its given caption instead, or else the error ``bad_caption``.
 
@@ -228,26 +266,36 @@ def recaption_images(
     fails its trial. The job stops if the server is down for ``wait_s``, or if nearly all answers
     are unusable.
     """
-    sections = {"captions": {"operator": settings or {}}, **_encoder_section(encoder)}
-    caption = _build_recipe(ImageRecipe, **sections).captions.operator
-    probe = Probe(crop_bars=crop_bars)
-    media = Media(column, "bytes", crop_bars) if caption.asks_model else None
+    settings, options = _split_options(Caption, settings, options)
+    sections = {"captions": {"operator": settings}, "probe": {"crop_bars": crop_bars}}
+    recipe = _build_recipe(ImageRecipe, **sections, **_encoder_section(encoder))
     storage = _open(workspace)
-    draws_by_file = storage is None or not has_former_answers(storage)
-    caption = replace(caption, probe=probe, draws_by_file=draws_by_file)
+    caption = caption_operator(recipe, storage)
+    _require_engine(caption)
     operators = (*with_encoders([caption]), FailBadCaptions())
     if caption.encoder:
-        operators = (probe, *operators)
-    # A model only needs the given caption if its prompt quotes it.
-    quoted = {name for style in caption.all_styles for name in style.reads}
-    defaults = {} if "caption" in quoted else {"caption": None}
-    step = Step("recaption", operators, results_of([caption]), media, defaults, workspace=storage)
+        operators = (recipe.probe, *operators)
+    # A model only needs the given caption if a prompt for all images quotes it.
+    needs_caption = not caption.optional and all(
+        "caption" in style.reads and "{caption|" not in style.prompt for style in caption.all_styles
+    )
+    step = Step(
+        "recaption",
+        operators,
+        results_of([caption]),
+        Media(column, "bytes", crop_bars) if caption.asks_model else None,
+        defaults={} if needs_caption else {"caption": None},
+        derive=partial(route_rows, caption),
+        derived=(ROUTED_STYLE,) if ROUTED_STYLE in caption.reads else (),
+        texts=prompt_scores(recipe),
+        workspace=storage,
+    )
     return map_step(dataset, step, batch_rows, options)
 
 
 def recaption_clips(
     dataset: "Dataset",
-    settings: Settings,
+    settings: Settings = None,
     batch_rows: int = 16,
     *,
     encoder: ImageFeatures | str | None = None,
@@ -256,12 +304,14 @@ def recaption_clips(
 ) -> "Dataset":
     """Write each clip's ``text``, and the ``transitions`` between its selected frames (paper, 5.4).
 
-    ``settings`` is the section ``transitions.operator`` of a recipe. With ``{"engine": "none"}``,
-    the clips only get the text of their optional column ``caption``. The other arguments and the
-    errors are the same as for `recaption_images`.
+    Further keyword arguments are the keys of a recipe's section ``transitions.operator``. With
+    ``engine="none"``, the clips only get their given caption, if they have one. The other arguments
+    and the errors are the same as for `recaption_images`.
     """
-    sections = {"transitions": {"operator": settings or {}}, **_encoder_section(encoder)}
+    settings, options = _split_options(Transitions, settings, options)
+    sections = {"transitions": {"operator": settings}, **_encoder_section(encoder)}
     transitions = _build_recipe(VideoRecipe, **sections).transitions.operator
+    _require_engine(transitions)
     defaults = {"start_s": None}
     if transitions.engine != "given":
         defaults["caption"] = None
@@ -276,7 +326,7 @@ def build_image_documents(
     dataset: "Dataset",
     codes: ExtractCodes,
     settings: Settings = None,
-    column: str = "bytes",
+    column: str | None = None,
     batch_rows: int = 64,
     *,
     name: str = DEFAULT_NAME,
@@ -285,30 +335,26 @@ def build_image_documents(
 ) -> "Dataset":
     """Replace each image by the ``segments`` of a document: its ``text``, and the cropped image.
 
-    ``codes`` are the settings for `extract_codes`, and ``settings`` is the section ``documents`` of
-    a recipe. The dataset's ``name`` and the column ``sample_id`` determine the ``doc_id``. The
-    other arguments and the errors are the same as for `score_images`.
+    Without `recaption_images`, the given captions are cleaned and checked here. ``codes`` are the
+    settings for `extract_codes`, and further keyword arguments are the keys of a recipe's section
+    ``documents``, such as ``inversion=0.1``. The dataset's ``name`` and the column ``sample_id``
+    determine the ``doc_id``. The other arguments and the errors are as for `score_images`.
     """
-    documents = {"level": codes.level, **(settings or {})}
+    settings, options = _split_options(ImageDocuments, settings, options)
+    documents = {"level": codes.level, **settings}
     recipe = _build_recipe(ImageRecipe, documents=documents, tokenizer=codes.tokenizer)
-    section = recipe.documents
-    if section.inversion and section.allow_no_text:
-        raise ConfigError("build_documents: only recipes combine `inversion` with `allow_no_text`")
-    sizes = recipe.image_sizes
-    document = replace(section.operator, crop_bars=crop_bars, level=section.level, sizes=sizes)
-    operators = (
-        DocumentIds(name, section.task, section.inversion, section.inversion_seed),
-        document,
-    )
+    document = document_operator(recipe, crop_bars=crop_bars)
+    operators = (DocumentIds(replace(document_tasks(recipe), dataset=name)), document)
     step = Step(
         "build_documents",
         operators,
-        outputs=("source", *results_of(operators)),
+        outputs=("source", "text", "engine", *results_of(operators)),
         media=Media(column, "bytes", crop_bars),
-        defaults={"source": name, SOURCE_TEXTS: None}
-        | ({"text": None} if section.allow_no_text else {}),
-        consumed=(column,),
-        types=pa.schema((text, pa.string()) for text in document.text_columns),
+        defaults={"source": name, SOURCE_TEXTS: None},
+        derive=partial(read_final_texts, caption_operator(recipe, None)),
+        derived=("text", CHOICES),
+        texts=tuple(set(document.text_columns) - set(document.transform_columns)),
+        consumes_media=True,
     )
     return map_step(dataset, step, batch_rows, options)
 
@@ -320,7 +366,7 @@ def build_clip_documents(
 
     The arguments and the errors are the same as for `build_image_documents`.
     """
-    operators = (DocumentIds(name, TASK), ClipDocument())
+    operators = (DocumentIds(DocumentTasks(name, TASK)), ClipDocument())
     step = Step(
         "build_documents",
         operators,
@@ -365,6 +411,23 @@ def identify_codes(codes: ExtractCodes) -> str:
         )
     with explain_errors():
         return row_spec({"operators": (codes,)})
+
+
+def _split_options(
+    section: type, settings: Settings, options: Mapping[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Divide keyword arguments into the keys of a recipe's section, and Ray's options."""
+    for_ray = _RAY_OPTIONS - {field.name for field in fields(section)}
+    keys = {name: value for name, value in options.items() if name not in for_ray}
+    return {**(settings or {}), **keys}, {name: options[name] for name in for_ray & {*options}}
+
+
+def _require_engine(operator: RequestParameters) -> None:
+    """Raise ConfigError if a model is named, but would not be asked."""
+    if not operator.asks_model and (operator.base_url or operator.model):
+        raise ConfigError(
+            f'recaption: the engine `{operator.engine}` asks no model: add engine="openai"'
+        )
 
 
 def _open(workspace: Workspace) -> Storage | None:

@@ -22,8 +22,6 @@ from nextscale.infra.schema import (
     ANSWERS_COLUMN,
     ERROR_TYPE,
     FILE_TYPE,
-    FRAMES,
-    SAMPLES,
     Content,
     hash_file,
 )
@@ -39,6 +37,23 @@ from nextscale.operators.vlm.vllm_server import check_vllm
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
 from nextscale.pipelines.engine.stages import Stages, split_stages
 from nextscale.pipelines.ray_data.asking import map_questions
+from nextscale.pipelines.ray_data.forms import (
+    TYPES,
+    Columns,
+    append_image_files,
+    check_columns,
+    errors_of,
+    family,
+    find_image_columns,
+    known_schema,
+    read_column,
+    require_columns,
+    restore,
+    survive_numpy,
+    to_metadata,
+)
+from nextscale.pipelines.ray_data.texts import find_caption_column, read_captions
+from nextscale.pipelines.stages.inputs import as_texts
 from nextscale.pipelines.upgrade import upgrade_workspace
 
 if TYPE_CHECKING:
@@ -46,25 +61,17 @@ if TYPE_CHECKING:
 
 # The user's columns pass the operators with this prefix, so that their names cannot collide.
 _OWN = "_own_"
-_TYPES = {column.name: column.type for column in (*SAMPLES, *FRAMES)}
-_TYPES |= {"text": pa.string(), "crop": pa.string()}
-_HOW_TO_ADD = {
-    "sample_id": "call `nextscale.add_ids` first",
-    "caption": "rename the column with the given captions",
-    "text": "recaption the rows first, or rename the column with their captions",
-    "candidates": "call `nextscale.select_frames` first",
-    "transitions": "call `nextscale.recaption_clips` first",
-    "doc_id": "call `nextscale.build_image_documents` or `build_clip_documents` first",
-    "codes_id": "call `nextscale.extract_codes` first",
-}
 
 
 class Media(NamedTuple):
     """The user's column that the first operator decodes."""
 
-    column: str
+    column: str | None  # Without a name, it is the one in which Ray's readers put images.
     holds: Literal["bytes", "strings", "paths"]  # Images, texts or videos.
     crop_bars: bool = False  # Whether the step removes the bars that the column `crop` describes.
+
+    def find_columns(self, names: Sequence[str]) -> list[str]:
+        return [self.column] if self.column else find_image_columns(names)
 
 
 @dataclass(frozen=True)
@@ -77,7 +84,12 @@ class Step:
     media: Media | None = None
     # The values of the columns that operators read, but that the dataset may lack.
     defaults: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    # Returns further columns for the operators, given the batch and the columns so far.
+    derive: Callable[[pa.Table, Columns], Columns] | None = field(default=None, compare=False)
+    derived: tuple[str, ...] = ()  # The names of these columns.
+    texts: tuple[str, ...] = ()  # The columns that prompts or templates insert.
     consumed: tuple[str, ...] = ()  # The large columns that the outputs replace.
+    consumes_media: bool = False  # Whether they also replace the media.
     # The types of further columns that operators read.
     types: pa.Schema = field(default=pa.schema([]), compare=False)
     workspace: Storage | None = None  # If given, models' answers are found and stored there.
@@ -97,7 +109,7 @@ class Step:
     def inputs(self) -> tuple[str, ...]:
         """The columns of the dataset that operators read, besides the media and ``error``."""
         known = {"error", "bytes", "file"}
-        names = list(self.defaults)
+        names = [*self.defaults, *self.derived]
         for operator in self.operators:
             names += [name for name in operator.reads if name not in known]
             known.update(operator.writes.names)
@@ -106,10 +118,7 @@ class Step:
 
     def check(self, schema: pa.Schema) -> None:
         """Raise ConfigError if the dataset lacks a column, or has one with a wrong type."""
-        if self.media is not None:
-            _check_media(self.name, schema, self.media)
-        needed = [name for name in self.inputs if name in schema.names or name not in self.defaults]
-        check_columns(self.name, schema, needed, self.types)
+        self._convert(pa.Table.from_batches([], schema))
 
     def run(self, batch: pa.Table) -> pa.Table:
         """Return the batch with the outputs of all operators."""
@@ -131,20 +140,15 @@ class Step:
         return _fail_forgotten(self.workspace, rows) if self.workspace else rows
 
     def _convert(self, batch: pa.Table) -> pa.Table:
-        self.check(batch.schema)
-        columns = {"error": errors_of(batch)}
-        for name in self.inputs:
-            if name not in batch.column_names:
-                columns[name] = pa.repeat(pa.scalar(self.defaults[name], _TYPES[name]), len(batch))
-            else:
-                columns[name] = batch[name].cast(_TYPES[name]) if name in _TYPES else batch[name]
-
+        media_columns = _find_media(self.name, batch.schema, self.media) if self.media else []
+        columns = self._read_inputs(batch)
         if ANSWERS_COLUMN in batch.column_names:
             columns[ANSWERS_COLUMN] = batch[ANSWERS_COLUMN]
         if self.workspace and "sample_id" in batch.column_names:  # Takedowns find answers by it.
             columns["sample_id"] = batch["sample_id"].cast(pa.string())
 
         replaced = {*self.outputs, *self.consumed, "error", ANSWERS_COLUMN}
+        replaced.update(media_columns if self.consumes_media else ())
         own = {_OWN + name: batch[name] for name in batch.column_names if name not in replaced}
         rows = pa.table(own | columns)
         if self.media is None:
@@ -155,16 +159,49 @@ class Step:
                 f"{self.name}: the column `crop` has values, but crop_bars is False: pass "
                 "crop_bars=True as to the earlier stage, or rename the column"
             )
-        values = batch[self.media.column]
+        if self.media.holds == "bytes":
+            return append_image_files(batch.select(media_columns), rows, self.folder)
+        values = batch[media_columns[0]]
         if self.media.holds == "paths":
             return _locate_videos(values, rows, self.folder)
-        return rows.append_column("bytes", _to_files(values, self.media.holds))
+        texts = [json.dumps({"text": text}).encode() for text in values.to_pylist()]
+        return rows.append_column("bytes", pa.array(texts, pa.large_binary()))
+
+    def _read_inputs(self, batch: pa.Table) -> Columns:
+        """Return ``error`` and the `inputs`, in the form that operators get in a recipe."""
+        present = batch.column_names
+        check_columns(self.name, batch.schema, [])
+        columns = {"error": errors_of(batch)}
+        if "caption" in self.inputs:
+            name = find_caption_column(present)
+            if name is None and "caption" not in self.defaults:
+                require_columns(self.name, batch.schema, ["caption"])
+            columns |= read_captions(self.name, batch, name, columns["error"])
+        if "metadata" in self.inputs and {"metadata", "json"}.intersection(present):
+            name = "metadata" if "metadata" in present else "json"  # This is WebDataset's name.
+            columns["metadata"] = to_metadata(batch[name])
+
+        types = TYPES | {column.name: column.type for column in self.types}
+        for name in self.inputs:
+            if name in columns or name in self.derived:
+                continue
+            if name in self.defaults and name not in present:
+                columns[name] = pa.repeat(pa.scalar(self.defaults[name], types[name]), len(batch))
+            elif name in self.texts:
+                require_columns(self.name, batch.schema, [name])
+                columns[name] = as_texts(restore(batch[name]))
+            else:
+                check_columns(self.name, batch.schema, [name], self.types)
+                columns[name] = read_column(self.name, batch, name, types.get(name))
+        return columns | self.derive(batch, columns) if self.derive else columns
 
     def _to_result(self, rows: pa.Table) -> pa.Table:
         """Return the user's columns with their own names, followed by the outputs."""
         own_columns = [name for name in rows.column_names if name.startswith(_OWN)]
         columns = {name.removeprefix(_OWN): rows[name] for name in own_columns}
-        return pa.table(columns | {name: rows[name] for name in (*self.outputs, "error")})
+        return pa.table(
+            columns | {name: survive_numpy(rows[name]) for name in (*self.outputs, "error")}
+        )
 
 
 def _fail_forgotten(workspace: Storage, rows: pa.Table) -> pa.Table:
@@ -298,98 +335,26 @@ def worker_errors(dataset: "Dataset") -> Iterator[None]:
         dataset.context.raise_original_map_exception = setting
 
 
-def known_schema(dataset: "Dataset") -> pa.Schema | None:
-    """Return a dataset's Arrow schema if Ray knows it without running the dataset."""
-    schema = dataset.schema(fetch_if_missing=False)
-    has_arrow_schema = schema is not None and isinstance(schema.base_schema, pa.Schema)
-    return schema.base_schema if has_arrow_schema else None
-
-
-def require_columns(stage: str, schema: pa.Schema, names: Sequence[str]) -> None:
-    """Raise ConfigError if a column is missing."""
-    for name in names:
-        if name not in schema.names:
-            fix = _HOW_TO_ADD.get(name, "add it, or rename another column")
-            raise ConfigError(
-                f"{stage}: the dataset has no column `{name}`, only {', '.join(schema.names)}: "
-                f"{fix}"
-            )
-
-
-def check_columns(
-    stage: str, schema: pa.Schema, names: Sequence[str], types: Iterable[pa.Field] = ()
-) -> None:
-    """Raise ConfigError if a column is missing, or if it or ``error`` has a wrong type.
-
-    ``types`` adds to the types of the columns of samples and frames.
-    """
-    require_columns(stage, schema, names)
-    expected_types = _TYPES | {column.name: column.type for column in types}
-    for name in expected_types.keys() & {*names, "error"} & set(schema.names):
-        found = _family(schema.field(name).type)
-        expected = _family(expected_types[name])
-        # Ray infers the type null for a block in which all values are missing.
-        if found not in (expected, "null", "lists of null"):
-            fix = "convert or rename it"
-            if pa.types.is_list(expected_types[name]):
-                fix = 'call each stage once, and give map_batches batch_format="pyarrow"'
-            raise ConfigError(
-                f"{stage}: the column `{name}` has {found}, expected {expected}: {fix}"
-            )
-
-
-def errors_of(batch: pa.Table) -> pa.ChunkedArray | pa.Array:
-    """Return the errors of earlier stages, or nulls if the batch has none."""
-    if "error" not in batch.column_names:
-        return pa.nulls(len(batch), ERROR_TYPE)
-    return batch["error"].cast(ERROR_TYPE)
-
-
-def _family(type_: pa.DataType) -> str:
-    """Return the same name for Arrow types that can be cast to each other without a surprise."""
-    if pa.types.is_dictionary(type_):
-        return _family(type_.value_type)
-    if type_ in (pa.string(), pa.large_string(), pa.string_view()):
-        return "strings"
-    if type_ in (pa.binary(), pa.large_binary(), pa.binary_view()):
-        return "bytes"
-    if pa.types.is_integer(type_) or pa.types.is_floating(type_):
-        return "numbers"
-    if pa.types.is_list(type_) or pa.types.is_large_list(type_):
-        return f"lists of {_family(type_.value_type)}"
-    if pa.types.is_struct(type_):
-        return f"structs of {', '.join(sorted(child.name for child in type_))}"
-    return str(type_)
-
-
-def _check_media(stage: str, schema: pa.Schema, media: Media) -> None:
-    """Raise ConfigError unless the dataset has the column with the media, in a suitable type."""
-    if media.column not in schema.names:
+def _find_media(stage: str, schema: pa.Schema, media: Media) -> list[str]:
+    """Return the columns with the media. Raises ConfigError unless they have a suitable type."""
+    names = media.find_columns(schema.names)
+    if not names or names[0] not in schema.names:
         raise ConfigError(
-            f"{stage}: the dataset has no column `{media.column}`: set `column` to one of "
-            f"{', '.join(schema.names)}"
+            f"{stage}: the dataset has no column `{media.column or 'bytes'}`: set `column` to one "
+            f"of {', '.join(schema.names)}"
         )
-    type_ = schema.field(media.column).type
     expected, fix = {
-        "bytes": ("bytes", "files, as from ray.data.read_binary_files"),
-        "strings": ("strings", "strings"),
-        "paths": ("strings", "the paths or URLs of the files"),
+        "bytes": ({"bytes", "objects"}, "files, as from ray.data.read_binary_files"),
+        "strings": ({"strings"}, "strings"),
+        "paths": ({"strings"}, "the paths or URLs of the files"),
     }[media.holds]
-    # Hugging Face datasets store images as structs.
-    is_struct = media.holds == "bytes" and pa.types.is_struct(type_) and "bytes" in type_.names
-    value_type = type_.field("bytes").type if is_struct else type_
-    if not pa.types.is_null(value_type) and _family(value_type) != expected:
-        raise ConfigError(f"{stage}: the column `{media.column}` is {type_}: pass {fix}")
-
-
-def _to_files(values: pa.ChunkedArray, holds: str) -> pa.ChunkedArray | pa.Array:
-    """Convert a user's column to the ``bytes`` that operators read: image files or JSON."""
-    if holds == "strings":
-        texts = [json.dumps({"text": text}).encode() for text in values.to_pylist()]
-        return pa.array(texts, pa.large_binary())
-    if pa.types.is_struct(values.type):
-        values = pc.struct_field(values, "bytes")
-    return values.cast(pa.large_binary()).fill_null(b"")
+    for name in names:
+        type_ = schema.field(name).type
+        # Hugging Face datasets store images as structs.
+        is_struct = media.holds == "bytes" and pa.types.is_struct(type_) and "bytes" in type_.names
+        if family(type_.field("bytes").type if is_struct else type_) not in {*expected, "null"}:
+            raise ConfigError(f"{stage}: the column `{name}` is {type_}: pass {fix}")
+    return names
 
 
 def _locate_videos(paths: pa.ChunkedArray, rows: pa.Table, folder: str) -> pa.Table:

@@ -4,24 +4,24 @@ Each block becomes a part of a table of tokens, which the stage `pack` of recipe
 driver only receives one line for each part.
 """
 
-import json
 import logging
 import os
+import pickle
 import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import TOKENS, digest
+from nextscale.infra.schema import CAPTIONS, TOKENS, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.catalog_file import write_catalog
-from nextscale.infra.sql.queries import scan
+from nextscale.infra.sql.queries import connect_in_memory, scan
 from nextscale.infra.store.part_files import encode_part, part_file
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import leases, records, versions
@@ -33,8 +33,15 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.ray_data.forms import (
+    check_columns,
+    errors_of,
+    known_schema,
+    read_column,
+    restore,
+)
 from nextscale.pipelines.ray_data.stages import DEFAULT_NAME, Settings, identify_codes
-from nextscale.pipelines.ray_data.steps import check_columns, errors_of, known_schema, worker_errors
+from nextscale.pipelines.ray_data.steps import worker_errors
 from nextscale.pipelines.recipes.recipe import PackOptions
 from nextscale.pipelines.sources.source import check_name
 from nextscale.pipelines.stages.extract_codes.token_tables import DEMONSTRATION_NOTE
@@ -42,6 +49,8 @@ from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.pipelines.summary import text_faults
+from nextscale.pipelines.summary.text_faults import TextFaults
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
@@ -61,6 +70,29 @@ class WrittenPacks(NamedTuple):
     num_packs: int
     num_rows: int  # The number of rows that the dataset had.
     left_out: dict[str, int]  # The number of rows that are in no pack, by the reason.
+    # The rows without an error, by the origin of their text: `given`, an engine, or `none`.
+    texts: dict[str, int]
+    failed_checks: dict[str, int]  # The rows with a generated text that has failed, by the check.
+
+
+@dataclass
+class _Counts:
+    """What has become of the rows of one block or of several."""
+
+    parts: set[Part] = field(default_factory=set)  # Equal blocks have the same file.
+    num_valid: int = 0
+    left_out: Counter[str] = field(default_factory=Counter)
+    example: str | None = None  # The message of an error.
+    texts: Counter[str] = field(default_factory=Counter)
+    faults: TextFaults = field(default_factory=Counter)
+
+    def add(self, other: "_Counts") -> None:
+        self.parts |= other.parts
+        self.num_valid += other.num_valid
+        self.left_out += other.left_out
+        self.example = self.example or other.example
+        self.texts += other.texts
+        self.faults += other.faults
 
 
 def write_packs(
@@ -70,23 +102,27 @@ def write_packs(
     settings: Settings = None,
     *,
     name: str = DEFAULT_NAME,
+    **keys: Any,
 ) -> WrittenPacks:
     """Run a dataset, and write its documents as WebDataset shards of FLOPs-balanced packs.
 
     Rows with an error, with a repeated ``doc_id``, or with too many tokens for a pack are left out.
-    Their numbers are returned, and logged as a warning. A second call replaces the packs.
+    Their numbers are returned and logged as a warning, and so are those of the generated texts that
+    have failed a check. A second call replaces the packs.
 
     Args:
         dataset: The result of `extract_codes`.
         workspace: A folder or URL that all nodes can reach, and that no recipe uses.
         codes: The settings that `extract_codes` has received.
-        settings: The section ``pack`` of a recipe, without ``repeats``, ``mode`` and ``outdated``.
+        settings: The whole section ``pack`` of a recipe.
         name: The packs are in ``<workspace>/packs/<name>-<level>``.
+        keys: Keys of that section, such as ``drop_captions=0.2``. Only recipes have ``repeats``,
+            ``mode`` and ``outdated``.
 
     Raises:
         ConfigError: An argument is invalid, a column is missing, or no row can be packed.
     """
-    options = convert(settings or {}, PackOptions, "pack")
+    options = convert({**(settings or {}), **keys}, PackOptions, "pack")
     if options.cost_model == TRAINED:
         raise ConfigError("pack.cost_model is `trained`, which needs a recipe: name a preset")
     check_name("dataset", name)
@@ -105,7 +141,8 @@ def write_packs(
         _check_workspace(storage)
 
         with leases.use_workspace(storage), charge_to(Account("write_packs", name)):
-            tokens, left_out = _write_tokens(dataset, storage, empty_tokens, codes)
+            tokens, counts = _write_tokens(dataset, storage, empty_tokens, codes)
+            left_out = counts.left_out
             num_rows = tokens.num_rows + left_out.total()
             components = (PackComponent(packs_name, tokens),)
             table = PackTable(
@@ -127,9 +164,18 @@ def write_packs(
             f"write_packs has left out {left_out.total():,} of {num_rows:,} rows: "
             f"{_format_counts(left_out)}"
         )
+    for line in text_faults.describe_text_faults(counts.faults, name, "{:,}".format):
+        logger.warning(line)
     if codes.tokenizer == Nextscale():
         logger.warning(DEMONSTRATION_NOTE)
-    return WrittenPacks(storage.path(packs.table), packs.num_rows, num_rows, dict(left_out))
+    return WrittenPacks(
+        storage.path(packs.table),
+        packs.num_rows,
+        num_rows,
+        dict(left_out),
+        dict(counts.texts.most_common()),
+        text_faults.select_counts(counts.faults, text_faults.FAILED),
+    )
 
 
 def _check_workspace(storage: Storage) -> None:
@@ -144,38 +190,31 @@ def _check_workspace(storage: Storage) -> None:
 
 def _write_tokens(
     dataset: "Dataset", storage: Storage, empty: TableRecord, codes: ExtractCodes
-) -> tuple[TableRecord, Counter[str]]:
-    """Write the valid rows as the table of ``empty``. Return its record, and the left out rows."""
+) -> tuple[TableRecord, _Counts]:
+    """Write the valid rows as the table of ``empty``. Return its record, and the counts of rows."""
     started_s = time.time()
 
     def pack(batch: pa.Table) -> pa.Table:
-        return _write_block(storage, empty, batch)
+        return pa.table({"counts": [pickle.dumps(_write_block(storage, empty, batch))]})
 
-    parts: set[Part] = set()  # Equal blocks have the same file.
-    left_out: Counter[str] = Counter()
-    num_valid = 0
-    example = None
+    counts = _Counts()
     summaries = dataset.map_batches(pack, batch_format="pyarrow", batch_size=None)
     with worker_errors(summaries):
         for row in summaries.iter_rows():
-            summary = json.loads(row["summary"])
-            left_out.update(summary["failed"])
-            num_valid += summary["num_valid"]
-            example = example or summary["example"]
-            if summary["part"]:
-                parts.add(Part(**summary["part"]))
-    if not parts:
-        reasons = f" ({_format_counts(left_out)}, such as: {example})" if left_out else ""
-        raise ConfigError(f"write_packs: the dataset has no row without an error{reasons}")
+            counts.add(pickle.loads(row["counts"]))
+    if not counts.parts:
+        reasons = f" ({_format_counts(counts.left_out)}, such as: {counts.example})"
+        problem = "write_packs: the dataset has no row without an error"
+        raise ConfigError(problem + reasons if counts.left_out else problem)
 
-    tokens = _drop_repeated_ids(storage, _with_parts(empty, parts))
-    if tokens.num_rows < num_valid:
-        left_out["repeated_id"] = num_valid - tokens.num_rows
-    return records.finish(storage, tokens, {"operators": (codes,)}, (), started_s), left_out
+    tokens = _drop_repeated_ids(storage, _with_parts(empty, counts.parts))
+    if tokens.num_rows < counts.num_valid:
+        counts.left_out["repeated_id"] = counts.num_valid - tokens.num_rows
+    return records.finish(storage, tokens, {"operators": (codes,)}, (), started_s), counts
 
 
-def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> pa.Table:
-    """Write the valid rows of a block as a part, and return one row with a summary in JSON."""
+def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> _Counts:
+    """Write the valid rows of a block as a part."""
     check_columns("write_packs", batch.schema, _COLUMNS, TOKENS)
     if not storage.exists():  # The driver has created it.
         raise ConfigError(
@@ -190,14 +229,33 @@ def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> pa.T
             "to `extract_codes`"
         )
 
+    columns = [read_column("write_packs", rows, field.name, field.type) for field in TOKENS]
+    valid = pa.table(columns, TOKENS.names)
     failures = errors.drop_null().to_pylist()
-    summary = {
-        "part": asdict(_write_part(storage, tokens.table, rows)) if len(rows) else None,
-        "num_valid": len(rows),
-        "failed": Counter(f"{error['stage']}/{error['type']}" for error in failures),
-        "example": failures[0]["message"] if failures else None,
-    }
-    return pa.table({"summary": [json.dumps(summary)]})
+    engines = rows["engine"].to_pylist() if "engine" in rows.column_names else ()
+    return _Counts(
+        parts={_write_part(storage, tokens.table, valid)} if len(rows) else set(),
+        num_valid=len(rows),
+        left_out=Counter(f"{error['stage']}/{error['type']}" for error in failures),
+        example=failures[0]["message"] if failures else None,
+        texts=Counter(engine or "none" for engine in engines),
+        faults=_count_text_faults(batch),
+    )
+
+
+def _count_text_faults(batch: pa.Table) -> TextFaults:
+    """Count the faults of generated texts, if the batch still has the columns of `recaption`."""
+    if not set(text_faults.COLUMNS).issubset(batch.column_names):
+        return Counter()
+    captions = pa.table(
+        {name: restore(batch[name], CAPTIONS.field(name).type) for name in text_faults.COLUMNS}
+    )
+    has_notes = any(captions[name].null_count < len(batch) for name in ("variants", "unchecked"))
+    if not has_notes and not len(pc.list_flatten(captions["checks"])):
+        return Counter()  # Most blocks need no database.
+    with connect_in_memory() as con:
+        con.register("captions", captions)
+        return text_faults.count_text_faults(con, "captions")
 
 
 def _write_part(storage: Storage, table: str, rows: pa.Table) -> Part:

@@ -350,6 +350,48 @@ class ScoreColumns:
         return group_by_source(self.groups)
 
 
+def as_texts(values: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Return a score as prompts and templates get it. Lists stay as they are."""
+    return values if pa.types.is_list(values.type) else values.cast(pa.string())
+
+
+def allow_missing_captions(errors: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Clear the errors for a missing caption, for documents that get their text from elsewhere."""
+    lacks_caption = pc.equal(pc.struct_field(errors, "type"), "no_caption").fill_null(False)
+    return pc.if_else(lacks_caption, pa.scalar(None, errors.type), errors)
+
+
+@dataclass(frozen=True)
+class DocumentTasks:
+    """Decides the task and the id of each sample's document, by its id and a seed."""
+
+    dataset: str
+    task: str
+    # The fraction of text-to-image (t2i) documents that become image-to-text (i2t). A document's id
+    # includes its task, so changing the fraction only affects the documents that switch.
+    inversion: float = 0.0
+    inversion_seed: int = 0
+    inversion_draw: Purpose = Purpose.INVERSION
+    has_other_text: bool = False  # Whether a document has text even without a caption.
+
+    def append_to(self, rows: pa.Table) -> pa.Table:
+        """Append the columns ``task`` and ``doc_id``."""
+        samples = rows["sample_id"].fill_null("").to_pylist()
+        tasks = [self.task] * len(samples)
+        if self.task == "t2i" and self.inversion:
+            draws = (uniform(self.inversion_draw, id_, self.inversion_seed) for id_ in samples)
+            tasks = ["i2t" if draw < self.inversion else self.task for draw in draws]
+            if "text" in rows.column_names and not self.has_other_text:
+                # An image that is kept without a caption has nothing to predict as i2t.
+                has_no_caption = pc.and_(rows["text"].is_null(), rows["error"].is_null())
+                tasks = pc.if_else(has_no_caption, "t2i", pa.array(tasks, pa.string())).to_pylist()
+
+        pairs = zip(tasks, samples, strict=True)
+        ids = [doc_id(self.dataset, task, [sample]) for task, sample in pairs]
+        rows = rows.append_column("task", pa.array(tasks, pa.string()))
+        return rows.append_column("doc_id", pa.array(ids, pa.string()))
+
+
 @dataclass(frozen=True)
 class KeptInput:
     """Samples that the decisions keep, optionally with media, captions, scores and document ids."""
@@ -358,16 +400,10 @@ class KeptInput:
     decisions: TableRecord
     captions: TableRecord | None = None  # If given, its column `text` and its errors are added.
     media: bool = True  # Whether `load` reads the content of the samples.
-    document: tuple[str, str] | None = None  # The dataset and task, if each row becomes a document.
-    # The fraction of text-to-image (t2i) documents that become image-to-text (i2t). A document's id
-    # includes its task, so changing the fraction only affects the documents that switch.
-    inversion: float = 0.0
-    inversion_seed: int = 0
-    inversion_draw: Purpose = Purpose.INVERSION
+    document: DocumentTasks | None = None  # If given, each row becomes a document.
     overrides: TableRecord | None = None  # If given, its corrected captions apply.
     scores: ScoreColumns = field(default_factory=ScoreColumns)  # They are read as texts or lists.
-    # Whether documents have text besides the caption, so that a missing caption is not an error.
-    has_other_text: bool = False
+    typed: tuple[str, ...] = ()  # The `scores` that keep their type instead, for transforms.
     inherited: TableRecord | None = None  # If given, its captions replace missing ones.
 
     @property
@@ -423,12 +459,9 @@ class KeptInput:
         rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         for name in self.scores.names:
             values = self.scores.read(storage, dataset_part, name, rows["sample_id"])
-            if not pa.types.is_list(values.type):
-                values = values.cast(pa.string())
-            rows = rows.append_column(name, values)
+            rows = rows.append_column(name, values if name in self.typed else as_texts(values))
         if self.document is not None:
-            dataset, task = self.document
-            rows = self._as_documents(dataset, task, rows)
+            rows = self.document.append_to(rows)
 
         # `load` needs the part, because each part has its own source.
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
@@ -444,34 +477,9 @@ class KeptInput:
         rows = rows.append_column(CAPTIONS.field("text").remove_metadata(), captions["text"])
 
         errors = captions["error"]
-        # A missing caption is not an error if the document gets its text from elsewhere.
-        if self.has_other_text:
-            lacks_caption = pc.equal(pc.struct_field(errors, "type"), "no_caption").fill_null(False)
-            errors = pc.if_else(lacks_caption, pa.scalar(None, errors.type), errors)
+        if self.document and self.document.has_other_text:
+            errors = allow_missing_captions(errors)
         return rows.set_column(rows.column_names.index("error"), "error", errors)
-
-    def _as_documents(self, dataset: str, task: str, rows: pa.Table) -> pa.Table:
-        """Append each sample's ``task`` and ``doc_id``.
-
-        The fraction `inversion` of text-to-image (t2i) samples becomes image-to-text (i2t). The
-        choice depends only on the sample id and the seed.
-        """
-        samples = rows["sample_id"].to_pylist()
-        tasks = [task] * len(samples)
-        if task == "t2i":
-            draws = (uniform(self.inversion_draw, id_, self.inversion_seed) for id_ in samples)
-            tasks = ["i2t" if draw < self.inversion else task for draw in draws]
-            if "text" in rows.column_names and not self.has_other_text:
-                # An image that is kept without a caption has nothing to predict as i2t.
-                has_no_caption = pc.and_(rows["text"].is_null(), rows["error"].is_null())
-                tasks = pc.if_else(has_no_caption, task, pa.array(tasks, pa.string())).to_pylist()
-
-        ids = [
-            doc_id(dataset, sample_task, [sample])
-            for sample_task, sample in zip(tasks, samples, strict=True)
-        ]
-        rows = rows.append_column("task", pa.array(tasks, pa.string()))
-        return rows.append_column("doc_id", pa.array(ids, pa.string()))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Append the content of the samples, which are from one source, unless `media` is false."""

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from nextscale.infra.schema import PACK_LIMITS
@@ -26,6 +27,12 @@ from nextscale.pipelines.summary.footage import Footage, sum_footage
 from nextscale.pipelines.summary.funnel import funnel, lost_later
 from nextscale.pipelines.summary.mix import mix_warnings
 from nextscale.pipelines.summary.subset import Subset, open_subset
+from nextscale.pipelines.summary.text_faults import (
+    UNCHECKED,
+    count_text_faults,
+    describe_text_faults,
+    select_counts,
+)
 
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
@@ -34,10 +41,6 @@ _OTHER_LANGUAGES = (
     "  This threshold suits English. In our test, it rejected 4 of 12 true texts in other "
     "languages: see docs/guides/crawls.md"
 )
-_UNCHECKED = {
-    "language": "the encoder cannot judge its language",
-    "ocr": "the OCR cannot read their page or their script",
-}
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")
 _RETRY = "run `nextscale workspace retry`"
@@ -353,32 +356,13 @@ def _answer_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
     if captions is None or not captions.parts:
         return
     with databases.borrow(subset.storage) as con:
-        rows = con.execute(
-            "SELECT checks[1], count(*), count(*) FILTER (engine = 'given') FROM ("
-            "  SELECT engine, coalesce("
-            "    list_filter(variants, lambda v: len(v.checks) > 0"
-            "      AND v.style IS DISTINCT FROM 'given')[1].checks,"
-            "    if(engine <> 'given' AND style IS DISTINCT FROM 'given', checks, NULL)"
-            f"  ) AS checks FROM {scan(subset.storage, captions)}"
-            ") WHERE len(checks) > 0 GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT ?",
-            [MAX_REASONS],
-        ).fetchall()
-        unchecked = con.execute(
-            f"SELECT unchecked, count(*) FROM {scan(subset.storage, captions)} "
-            "WHERE unchecked IS NOT NULL AND len(checks) = 0 GROUP BY 1 ORDER BY 1"
-        ).fetchall()
-    for reason, count in unchecked:
-        yield (
-            f"{subset.format(subset.estimate(count))} samples of {recipe.dataset} keep a text that "
-            f"is unchecked, because {_UNCHECKED[reason]}{_estimated(subset)}"
-        )
-    for check, count, num_given in rows:
-        given = f", and {subset.format(subset.estimate(num_given))} keep their given caption"
-        yield (
-            f"{subset.format(subset.estimate(count))} samples of {recipe.dataset} have a generated "
-            f"text that fails the check `{check}`{given if num_given else ''}{_estimated(subset)}. "
-            f"If these are too many, {suggest_fix(check)}"
-        )
+        faults = count_text_faults(con, scan(subset.storage, captions))
+
+    def format_count(count: int) -> str:
+        return subset.format(subset.estimate(count))
+
+    lines = describe_text_faults(faults, recipe.dataset, format_count, _estimated(subset))
+    yield from islice(lines, len(select_counts(faults, UNCHECKED)) + MAX_REASONS)
 
 
 def _estimated(subset: Subset) -> str:

@@ -7,12 +7,14 @@ from nextscale.infra.draws import Purpose
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
+from nextscale.pipelines.stages.inputs import DocumentTasks
 from nextscale.pipelines.stages.recaption.choices import UsableChoicesInput, variant_conditions
 from nextscale.pipelines.stages.recaption.images import CaptionedImages
 
@@ -25,6 +27,25 @@ def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> TableR
 def select_scores(columns: Iterable[str]) -> tuple[str, ...]:
     """Return the scores among the columns that templates or transforms read."""
     return tuple(name for name in dict.fromkeys(columns) if name not in (*SAMPLE_COLUMNS, "text"))
+
+
+def document_operator(recipe: ImageRecipe, *, crop_bars: bool) -> ImageText:
+    """Return the operator that crops the images to the sizes of the recipe's tokenizer."""
+    section = recipe.documents
+    sizes = recipe.image_sizes
+    return replace(section.operator, crop_bars=crop_bars, level=section.level, sizes=sizes)
+
+
+def document_tasks(recipe: ImageRecipe) -> DocumentTasks:
+    """Return what decides whether an image teaches generation or captioning."""
+    section = recipe.documents
+    return DocumentTasks(
+        recipe.dataset,
+        section.task,
+        section.inversion,
+        section.inversion_seed,
+        has_other_text=section.has_other_text,
+    )
 
 
 def document_phase(
@@ -46,9 +67,7 @@ def document_phase(
     crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
     read = (*section.operator.text_columns, *section.operator.transform_columns)
     scores = score_columns(recipe, curated, select_scores((*read, "crop") if crop_bars else read))
-    operator = replace(
-        section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
-    )
+    operator = document_operator(recipe, crop_bars=crop_bars)
 
     inversion_draw = _choose_inversion_draw(recipe)
     return Phase(
@@ -59,13 +78,10 @@ def document_phase(
             parts,
             decisions,
             captions,
-            document=(recipe.dataset, section.task),
-            inversion=section.inversion,
-            inversion_seed=section.inversion_seed,
-            inversion_draw=inversion_draw,
+            document=replace(document_tasks(recipe), inversion_draw=inversion_draw),
             conditions=variant_conditions(recipe.captions.rules),
             scores=scores,
-            has_other_text=section.has_other_text,
+            typed=operator.transform_columns,
             overrides=curated.overrides,
             inherited=curated.inherited,
         ),

@@ -9,7 +9,7 @@ from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Run
-from nextscale.pipelines.stages.inputs import KeptInput
+from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput
 
 
 def build_documents(run: Run[TextRecipe], kept: Curated) -> TableRecord:
@@ -25,7 +25,7 @@ def document_phase(recipe: TextRecipe, curated: Curated) -> Phase:
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
-        input=KeptInput(parts, curated.decisions, document=(recipe.dataset, "text")),
+        input=KeptInput(parts, curated.decisions, document=DocumentTasks(recipe.dataset, "text")),
         num_parts=len(parts),
         operators=(TextDocument(section.loss_on),),
         pool=section.pool,

@@ -15,7 +15,7 @@ from nextscale.pipelines.sources.page_images import read_page_images, wanted_nam
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Run
-from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
+from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
 from nextscale.pipelines.stages.score.pages import with_verdicts
 
 
@@ -41,7 +41,7 @@ def document_phase(recipe: WebRecipe, curated: Curated) -> Phase:
         input=KeptWebInput(
             parts,
             curated.decisions,
-            document=(recipe.dataset, recipe.document_operator.task),
+            document=DocumentTasks(recipe.dataset, recipe.document_operator.task),
             scores=ScoreColumns(groups=verdicts),
         ),
         num_parts=len(parts),

@@ -4,7 +4,7 @@ The caption phase reads the choices that the source provides. It checks them, an
 ``variants`` together with a model's captions. The document phase reads the usable variants.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -98,9 +98,7 @@ class GivenChoicesInput(_ChoicesInput):
         if not self.routes:
             return rows
         scored = self._add_scores(storage, self.parts[part], rows)
-        names = pa.nulls(len(rows), pa.string())
-        for style in reversed(self.routes):  # The first matching style is set last.
-            names = pc.if_else(passes_gate(style.when, scored), style.name, names)
+        names = route_styles(self.routes, len(rows), lambda style: passes_gate(style.when, scored))
         return rows.append_column(ROUTED_STYLE, names)
 
     def part(self, number: int) -> InputPart:
@@ -183,6 +181,16 @@ class UsableChoicesInput(_ChoicesInput):
         )
         is_needed = pc.is_in(captions["sample_id"], rows["sample_id"].combine_chunks())
         return usable_variants(captions.filter(is_needed), self.conditions)
+
+
+def route_styles(
+    routes: Sequence[Style], num_rows: int, meets: Callable[[Style], pa.ChunkedArray]
+) -> pa.Array | pa.ChunkedArray:
+    """Return for each row the name of the first style whose condition it ``meets``, or null."""
+    names = pa.nulls(num_rows, pa.string())
+    for style in reversed(routes):  # The first matching style is set last.
+        names = pc.if_else(meets(style), style.name, names)
+    return names
 
 
 def usable_variants(captions: pa.Table, conditions: Sequence[str], field: str = "text") -> Choices:

@@ -10,12 +10,14 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SOURCE_TEXT_SCORES
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import has_former_answers
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import Operator, encoders_of
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.columns import (
     EMBEDDING,
     SAMPLE_COLUMNS,
@@ -52,30 +54,39 @@ def recaption(run: Run[ImageRecipe], kept: Curated) -> CaptionedImages:
     return CaptionedImages(kept, captions, decisions)
 
 
+def caption_operator(recipe: ImageRecipe, answers: Storage | None) -> Caption:
+    """Return the recipe's captioner, with what follows from its other sections.
+
+    ``answers`` is the workspace that stores its answers, if there is one.
+    """
+    caption = recipe.captions.operator
+    documents = recipe.documents
+    # If documents need no caption, an image without one must not fail and be excluded.
+    if documents.allow_no_text or (documents.has_other_text and not caption.asks_model):
+        caption = replace(caption, optional=True)
+    if not caption.asks_model:
+        return caption
+    return replace(
+        caption,
+        keep_given=caption.keep_given or bool(recipe.captions.keep_given_if),
+        probe=replace(recipe.probe, full_size=False),
+        draws_by_file=bool(caption.styles) and not (answers and has_former_answers(answers)),
+    )
+
+
 def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     """Return the phase that captions the kept samples and scores the resulting texts.
 
     Images are decoded only if an operator needs them.
     """
     section = recipe.captions
-    caption = section.operator
+    caption = caption_operator(recipe, recipe.storage)
     scorers = caption_scorers(recipe)
-    documents = recipe.documents
-    has_model = caption.engine != "given"  # "given" copies the source's captions.
-    # If documents need no caption, an image without one must not fail and be excluded.
-    if documents.allow_no_text or (documents.has_other_text and not has_model):
-        caption = replace(caption, optional=True)
-
+    has_model = caption.asks_model
     # Without a model, the condition is a rule (see `ImageRecipe`).
     condition = section.keep_given_if if has_model else None
-    if condition:
-        caption = replace(caption, keep_given=True)
-
     needs_images = has_model or bool(scorers)
     probe = replace(recipe.probe, full_size=False)
-    if has_model:
-        draws_by_file = bool(caption.styles) and not has_former_answers(recipe.storage)
-        caption = replace(caption, probe=probe, draws_by_file=draws_by_file)
     needs_crops = has_model and probe.crop_bars
     scores = score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)

@@ -189,17 +189,17 @@ LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
     ("columns", "stage", "arguments", "message"),
     [
         (
-            {"image": [b""]},
+            {"photo": [b""]},
             "score_images",
             [["clarity"]],
-            "no column `bytes`: set `column` to one of image$",
+            "no column `bytes`: set `column` to one of photo$",
         ),
         ({"bytes": ["a.jpg"]}, "score_images", [["clarity"]], "`bytes` is string: pass files"),
         (
-            IMAGES,
+            {"bytes": [b""]},
             "score_images",
             [["similarity"]],
-            "no column `caption`, only bytes, sample_id, text: ",
+            "no column `caption`, only bytes: ",
         ),
         (
             IMAGES | {"error": ["none"]},
@@ -216,19 +216,19 @@ LATENT = nextscale.ExtractCodes(tokenizer={"use": "latent", "bits": 7})
         ),
         ({"path": ["a"]}, "select_frames", [CODES, {"every": 1}], "did you mean `every_s`"),
         ({"path": ["a"]}, "select_frames", [CODES, {"pool": {}}], "`frames.pool` is for recipes"),
-        (
-            IMAGES | {"n": [1]},
-            "build_image_documents",
-            [CODES, {"text": ["{n}"]}],
-            "`n` has numbers",
-        ),
-        (DOCUMENTS, "extract_codes", [CODES], '`segments` has bytes, .* batch_format="pyarrow"'),
+        (IMAGES, "build_image_documents", [CODES, {"text": ["{n}"]}], "no column `n`"),
+        (IMAGES | {"text": [1]}, "build_image_documents", [CODES], "`text` is int64: pass texts"),
+        (IMAGES, "filter_rows", ["aesthetic > 3"], "no column `aesthetic`"),
+        (IMAGES, "filter_rows", ["text >"], "is invalid SQL"),
+        (IMAGES, "filter_rows", ["text"], "expected a condition"),
+        (IMAGES, "recaption_images", [{"model": "m"}], 'add engine="openai"'),
+        (DOCUMENTS, "extract_codes", [CODES], "`segments` has bytes, .*: call each stage once"),
         (IMAGES, "add_ids", [], "no column `path`"),
         (IMAGES, "resample", [{"share": 0.5}], "no column `topic`"),
         (IMAGES, "resample", [{"target": {"a": 1}, "max_repeats": 2}], "only recipes repeat rows"),
         (IMAGES, "recaption_images", [SERVER], "fails a test request"),
         (IMAGES, "recaption_images", [SERVER | {"ask": False}], "`ask: false`"),
-        (IMAGES, "recaption_clips", [{"engine": "given"}], "no column `caption`"),
+        ({"path": ["a"]}, "recaption_clips", [{"engine": "given"}], "no column `caption`"),
         (
             IMAGES | {"sample_id": [1]},
             "build_image_documents",
@@ -315,7 +315,7 @@ def test_write_packs_refuses_other_codes_only_failed_rows_and_the_folder_of_a_re
 
     rows = tokenize(["a"])
     assert "pass the same `codes`" in write(rows, replace(CODES, seed=1))
-    assert "no row without an error (1 documents/no_text" in write(tokenize(["a"], [""]))
+    assert "no row without an error (1 caption/no_caption" in write(tokenize(["a"], [""]))
     (tmp_path / "samples/mine").mkdir(parents=True)
     assert "belongs to a recipe" in write(rows)
 

@@ -89,7 +89,7 @@ def test_the_examples_are_short(name):
 
 def test_the_readme_shows_the_example_for_images():
     example = (ROOT / "examples/ray_data_images.py").read_text()
-    assert example[example.index("server = ") :] in (ROOT / "README.md").read_text()
+    assert example[example.index("siglip2 = ") :] in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.nightly

@@ -26,7 +26,13 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.inputs import DocumentInput, KeptInput, SampleInput, ScoreColumns
+from nextscale.pipelines.stages.inputs import (
+    DocumentInput,
+    DocumentTasks,
+    KeptInput,
+    SampleInput,
+    ScoreColumns,
+)
 
 SCORES = pa.schema([("sample_id", pa.string()), ("width", pa.int32()), ERROR])
 BAD = {"stage": "probe", "type": "cut", "message": "m"}
@@ -181,7 +187,7 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
     parts = dataset_parts((source_a, source_b), samples, per_slice)
     # Parts of 15, 5 and 10 rows need 3, 1 and 2 slices of 7 rows.
     assert len(parts) == (3 + 1 + 2 if per_slice == 7 else 3)
-    kept_input = KeptInput(parts, decisions, captions, document=("d", "t2i"))
+    kept_input = KeptInput(parts, decisions, captions, document=DocumentTasks("d", "t2i"))
     seen_ids = []
     for part in range(len(parts)):
         rows = kept_input.rows(storage, part)
@@ -242,9 +248,7 @@ def test_inversion_turns_a_stable_share_of_samples_into_captioning_tasks(
     parts = dataset_parts((source,), (samples,))
 
     def tasks(task: str, share: float, seed: int) -> dict[str, str]:
-        kept_input = KeptInput(
-            parts, decisions, document=("d", task), inversion=share, inversion_seed=seed
-        )
+        kept_input = KeptInput(parts, decisions, document=DocumentTasks("d", task, share, seed))
         table = kept_input.rows(storage, 0)
         assert set(table.column_names) >= set(kept_input.columns) - {"bytes"}
         for row in table.to_pylist():
@@ -343,9 +347,8 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
         kept_of(storage, "decisions/d", rows),
         put(storage, "captions/d", CAPTIONS, [captions], "sample_id"),
         media=False,
-        document=("d", "t2i"),
+        document=DocumentTasks("d", "t2i", has_other_text=True),
         scores=ScoreColumns(("ocr_text",), (ocr,)),
-        has_other_text=True,
     )
 
     def failed(kept: KeptInput) -> dict[str, str | None]:
@@ -355,7 +358,7 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
     # Other text clears the error `no_caption`, but not a timeout.
     names = [row["key"] for row in rows]
     assert failed(kept) == dict(zip(names, (None, None, "timeout", None), strict=True))
-    assert failed(replace(kept, has_other_text=False)) == dict(
+    assert failed(replace(kept, document=DocumentTasks("d", "t2i"))) == dict(
         zip(names, (*error_types.values(), None), strict=True)
     )
 

@@ -30,7 +30,7 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.parts import dataset_parts
-from nextscale.pipelines.stages.inputs import DocumentInput, KeptInput, ScoreColumns
+from nextscale.pipelines.stages.inputs import DocumentInput, DocumentTasks, KeptInput, ScoreColumns
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 PROMPTS = ("Describe the image.", "What is in the image?")
@@ -55,11 +55,8 @@ def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, sha
             parts,
             decisions,
             captions,
-            document=("mixed", "t2i"),
-            inversion=share,
-            inversion_seed=SEED,
+            document=DocumentTasks("mixed", "t2i", share, SEED, has_other_text=True),
             scores=ScoreColumns(("ocr_text",), (ocr,)),
-            has_other_text=True,
         ),
         num_parts=len(parts),
         operators=(operator,),
