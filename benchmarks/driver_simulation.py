@@ -37,12 +37,13 @@ from nextscale.infra.cluster import session
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.aesthetics import Aesthetics
-from nextscale.pipelines.engine import execution, on_ray, workers
+from nextscale.pipelines.engine import execution, on_ray, part_tasks, workers
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.sizing import SizedPool
+from nextscale.pipelines.engine.unit_types import BatchTimes, Unit, to_block
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
@@ -89,17 +90,19 @@ def skip_rows(part_rows: int = PART_ROWS) -> None:
     """Replace the work on rows in this process."""
     counts = dict.fromkeys(("num_failed", "num_retried", "num_recovered"), "0")
 
-    def compute(worker: workers.UnitWorker, unit: dict[str, Any]) -> workers.Work:
+    def compute(worker: workers.UnitWorker, unit: Unit) -> workers.Work:
         num_rows = unit["num_rows"]
-        return workers.Work(unit, num_rows, batches=[[num_rows, 0.0, 0.0]])
+        return workers.Work(
+            unit, num_rows, batches=[BatchTimes(num_computed=num_rows, load_s=0, operators_s=0)]
+        )
 
-    def compact(job: Job, part: int, unit_rows: list[range]) -> workers.FinishedPart:
-        return workers._describe(job, part, part_rows, {"version": f"{part:032}"} | counts)
+    def compact(job: Job, part: int, unit_rows: list[range]) -> part_tasks.FinishedPart:
+        return part_tasks._describe(job, part, part_rows, {"version": f"{part:032}"} | counts)
 
     workers.UnitWorker.compute = compute  # type: ignore[method-assign]
     workers.UnitWorker.prepare = compute  # type: ignore[method-assign]
-    workers.compact = compact
-    workers.count = lambda job, part, **_: part_rows
+    part_tasks.compact = compact
+    part_tasks.count = lambda job, part, **_: part_rows
     Storage.write_part = lambda *_: ""  # type: ignore[method-assign]
 
 
@@ -119,7 +122,7 @@ class Summaries:
         for start in range(0, len(self.units), num_rows):
             before_s = time.process_time()
             units = pa.Table.from_pylist(self.units[start : start + num_rows])
-            block = pa.concat_tables([self.worker.run_unit(units.slice(0, 1))] * len(units))
+            block = to_block([self.worker.run_unit(units.slice(0, 1).to_pylist()[0])] * len(units))
             for name in units.column_names:
                 block = block.set_column(block.column_names.index(name), name, units[name])
             Summaries.excluded_s += time.process_time() - before_s

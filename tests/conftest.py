@@ -24,7 +24,6 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import psutil
-import pyarrow as pa
 import pytest
 from hypothesis import HealthCheck, settings
 from threadpoolctl import threadpool_limits
@@ -35,6 +34,7 @@ from nextscale.infra import waiting
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.engine import in_process, session
+from nextscale.pipelines.engine.unit_types import Summary, Unit
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.tools.commands.cli import show_messages
 from nextscale.tests.model_hub import Hub, serve_hub
@@ -217,10 +217,10 @@ def in_stages(monkeypatch: pytest.MonkeyPatch) -> None:
     counter = itertools.count()
     run_unit = UnitWorker.run_unit
 
-    def alternate(worker: UnitWorker, unit: pa.Table) -> pa.Table:
+    def alternate(worker: UnitWorker, unit: Unit) -> Summary:
         if next(counter) % 2:
             return run_unit(worker, unit)
-        work = pickle.loads(pickle.dumps(worker.prepare(unit.to_pylist()[0])))
+        work = pickle.loads(pickle.dumps(worker.prepare(unit)))
         UnitWorker(worker.job).infer([work])
         return UnitWorker(worker.job).finish(pickle.loads(pickle.dumps(work)))
 

@@ -47,7 +47,7 @@ from nextscale.pipelines.engine.questions import list_questions
 from nextscale.pipelines.engine.reuse import OLD, split_part
 from nextscale.pipelines.engine.table import Table, is_up_to_date, stored
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.engine.workers import split_batches
+from nextscale.pipelines.engine.unit_reader import split_batches
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.inputs import SampleInput
 

@@ -31,7 +31,7 @@ from nextscale.pipelines.engine.questions import (
     with_answers,
 )
 from nextscale.pipelines.engine.reuse import Split, split_part
-from nextscale.pipelines.engine.workers import split_batches
+from nextscale.pipelines.engine.unit_reader import split_batches
 
 CACHED_PARTS = 4
 FEEDERS = 3  # While one thread reads and decodes images, the others encode them as JPEGs.

@@ -6,7 +6,7 @@ a retried task knows how often it has crashed:
 1. After `MAX_CRASHES`, the task returns its units as *postponed*, and the other tasks continue.
 2. `Rounds` sends the postponed units again at the end, as *watched* units that run in one stage.
    Their workers register each batch, and split the batches that crash until a single row fails
-   (`UnitWorker._load_watched`).
+   (`UnitReader._load_watched`).
 
 If most units crash and smaller batches help, the rest of the phase runs in one stage with smaller
 batches.
@@ -15,11 +15,11 @@ batches.
 from collections import Counter
 from collections.abc import Hashable
 from itertools import islice
-from typing import Any
 
 from nextscale.infra.errors import WorkerError
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.progress import ProgressBoard
+from nextscale.pipelines.engine.unit_types import Summary, Unit
 
 # A task is postponed after this many crashes. A single crash may only mean that a node has left.
 MAX_CRASHES = 2
@@ -66,11 +66,11 @@ class Rounds:
     smaller batches.
     """
 
-    def __init__(self, job: Job, units: list[dict[str, Any]], num_workers: int) -> None:
+    def __init__(self, job: Job, units: list[Unit], num_workers: int) -> None:
         self.job = job
         self.batch_rows = job.phase.pool.batch_rows
         self.waiting = {unit["number"]: unit for unit in units}
-        self.postponed: dict[int, dict[str, Any]] = {}
+        self.postponed: dict[int, Unit] = {}
         self.is_watched = False  # Whether the current round computes postponed units.
         self.num_rows = 0  # The number of rows in finished units.
         self.num_crashed = 0  # How many of the finished rows have crashed their worker.
@@ -79,7 +79,7 @@ class Rounds:
         self.excess = {"postponed": 0, "too large": 0}
         self.limits = dict.fromkeys(self.excess, num_workers + SPARE_CRASHES)
 
-    def start(self, max_units: int | None, max_watched: int) -> list[dict[str, Any]]:
+    def start(self, max_units: int | None, max_watched: int) -> list[Unit]:
         """Return up to ``max_units`` units for the next round, or ``max_watched`` watched ones.
 
         Units that were postponed after crashes run when no others wait, or when `add` has switched
@@ -87,11 +87,12 @@ class Rounds:
         """
         self.is_watched = bool(self.postponed) and (self.is_watched or not self.waiting)
         queue = self.postponed if self.is_watched else self.waiting
-        settings = {"batch_rows": self.batch_rows, "is_watched": self.is_watched}
         units = islice(queue.values(), max_watched if self.is_watched else max_units)
-        return [unit | settings for unit in units]
+        return [
+            {**unit, "batch_rows": self.batch_rows, "is_watched": self.is_watched} for unit in units
+        ]
 
-    def add(self, summary: dict[str, Any], units_per_task: int) -> bool:
+    def add(self, summary: Summary, units_per_task: int) -> bool:
         """Register the summary of a returned unit, and return whether to end the round early.
 
         A unit is *postponed* if its task keeps crashing. It then runs in a *watched* round, which

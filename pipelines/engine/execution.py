@@ -35,7 +35,7 @@ from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.vlm.prompt import list_bundled
-from nextscale.pipelines.engine import workers
+from nextscale.pipelines.engine import part_tasks
 from nextscale.pipelines.engine.asking import ask_servers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.in_process import (
@@ -50,6 +50,7 @@ from nextscale.pipelines.engine.one_pass import (
     join_other_sources,
 )
 from nextscale.pipelines.engine.paid_work import paying
+from nextscale.pipelines.engine.part_tasks import SIDE_TASKS, FinishedPart
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
@@ -58,8 +59,9 @@ from nextscale.pipelines.engine.session import describe_session, start_ray, uses
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.unit_inputs import with_unit_inputs
+from nextscale.pipelines.engine.unit_types import Summary
 from nextscale.pipelines.engine.units import UnitQueue
-from nextscale.pipelines.engine.workers import ADVICE, SIDE_TASKS, FinishedPart, Summary
+from nextscale.pipelines.engine.workers import ADVICE
 
 logger = logging.getLogger(__name__)
 
@@ -150,9 +152,8 @@ def run_phase(
         "followers": [follower.phase.table for follower in phase.followers],
         **costs.to_dict(retry),
     }
-    if any(
-        operator.asks_model for operator in phase.operators
-    ):  # Later versions can tell whether they have changed.
+    if any(operator.asks_model for operator in phase.operators):
+        # Later versions can tell whether they have changed.
         run_details["bundled_prompts"] = digest(*list_bundled())
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
     for path in cost_files:  # The run's record now contains these costs.
@@ -209,8 +210,8 @@ def _update_parts(
 
     # An interrupted run has already written the other outdated parts.
     written = [number for number in outdated if number not in row_counts]
-    finished |= side_tasks.map(workers.describe_part, written)
-    side_tasks.map(workers.remove_precomputed, list(filter(job.precomputed_folders, parts)))
+    finished |= side_tasks.map(part_tasks.describe_part, written)
+    side_tasks.map(part_tasks.remove_precomputed, list(filter(job.precomputed_folders, parts)))
     if any(operator.asks_server for operator in job.phase.operators):
         job.storage.remove(job.asked_root)
 
@@ -228,10 +229,10 @@ def _update_parts(
 
 
 def _count_rows(job: Job, side_tasks: "SideTasks", outdated: list[int]) -> dict[int, int | None]:
-    """Return the result of `workers.count` for each outdated part that is not written yet."""
+    """Return the result of `part_tasks.count` for each outdated part that is not written yet."""
     existing_files = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
     unwritten = [number for number in outdated if not is_finished(job.file(number), existing_files)]
-    return side_tasks.map(workers.count, unwritten)
+    return side_tasks.map(part_tasks.count, unwritten)
 
 
 def _add_other_sources(job: Job, phases: Sequence[PhaseSpec], queue: UnitQueue) -> list[Job]:
@@ -268,7 +269,7 @@ def _compute_parts(
         if len(compactions) == side_tasks.limit:
             oldest_part, oldest_future = compactions.popleft()
             finished[oldest_part] = oldest_future.result()
-        future = side_tasks.submit(workers.compact, part, queue.committed.pop(part))
+        future = side_tasks.submit(part_tasks.compact, part, queue.committed.pop(part))
         if not uses_ray():
             future.result()  # Source readers are not thread-safe.
         compactions.append((part, future))
@@ -282,7 +283,7 @@ def _compute_parts(
             for summary in summaries:
                 part = summary["part"]
                 queue.commit(summary["number"])
-                if summary["is_only"]:  # The worker has written the whole part.
+                if summary["finished"] is not None:  # The worker has written the whole part.
                     finished[part] = pickle.loads(summary["finished"])
                 elif not queue.rows_left[part]:
                     start_compaction(part)

@@ -18,8 +18,6 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-import pyarrow as pa
-
 from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.batch_threads import BatchThreads, use_batch_threads
 from nextscale.infra.networks.memory import release_models
@@ -33,9 +31,9 @@ from nextscale.pipelines.engine.sizing import (
     sum_model_gb,
     usable_local_gb,
 )
+from nextscale.pipelines.engine.unit_types import Summary
 from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.engine.workers import (
-    Summary,
     UnitWorker,
     with_reproduction,
 )
@@ -99,7 +97,7 @@ def _run_units(
             unit_started_s = time.monotonic()
             try:
                 with use_batch_threads(threads):
-                    [summary] = worker.run_unit(pa.Table.from_pylist([unit])).to_pylist()
+                    summary = worker.run_unit(unit)
             except PluginError as error:
                 # Add the command that reproduces the failure to the message.
                 raise with_reproduction(error) from error.__cause__

@@ -27,7 +27,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from itertools import groupby
-from typing import Any
+from typing import Any, cast
 
 import pyarrow as pa
 import ray
@@ -46,10 +46,12 @@ from nextscale.pipelines.engine.dataflow import without_deprecation
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.paged import Paged
+from nextscale.pipelines.engine.part_tasks import SIDE_TASKS
 from nextscale.pipelines.engine.pool import unit_amounts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.sizing import SizedPool, sum_model_gb
-from nextscale.pipelines.engine.workers import MAX_TASK_S, SIDE_TASKS, Summary, Units, Work
+from nextscale.pipelines.engine.unit_types import Summary, Unit, to_block
+from nextscale.pipelines.engine.workers import MAX_TASK_S, Work
 from nextscale.pipelines.engine.zero_copy import from_column, to_column
 
 logger = logging.getLogger(__name__)
@@ -81,7 +83,7 @@ CRASHES = (
 
 
 def run_on_ray(
-    jobs: Sequence[Job], units: Units, sized: SizedPool, progress: UnitProgress
+    jobs: Sequence[Job], units: list[Unit], sized: SizedPool, progress: UnitProgress
 ) -> Iterator[Summary]:
     """Run the units on Ray and yield the summary of each, while exporting Prometheus metrics.
 
@@ -112,7 +114,7 @@ def run_on_ray(
 
 
 def _summaries(
-    job: Job, reference: ray.ObjectRef, units: Units, sized: SizedPool
+    job: Job, reference: ray.ObjectRef, units: list[Unit], sized: SizedPool
 ) -> Iterator[Summary]:
     """Run the units in rounds of one Ray dataset each, and yield the summary of each unit.
 
@@ -152,7 +154,7 @@ def _summaries(
             dataset = make_dataset(sized, reference, round_units)
             # Ray's dashboard shows this name. A slash would break the path of its log file.
             dataset.set_name(f"{stage_of(table)}-{table}".replace("/", "-"))
-            for summary in dataset.iter_rows():
+            for summary in cast(Iterable[Summary], dataset.iter_rows()):
                 num_lost_rounds = 0
                 for error in summary["errors"]:
                     if error["type"] == "crashed":
@@ -181,7 +183,7 @@ def _summaries(
             raise error from None  # Hide Ray Data's stack frames.
 
 
-def _count_tasks(sized: SizedPool, units: Units) -> int:
+def _count_tasks(sized: SizedPool, units: list[Unit]) -> int:
     """Return the number of Ray tasks among which `_dataset` divides the units."""
     if units[0]["is_watched"]:
         # These units have crashed before. Each gets its own task, because a crash repeats the task.
@@ -190,7 +192,7 @@ def _count_tasks(sized: SizedPool, units: Units) -> int:
     return min(len(units), TASKS_PER_WORKER * num_workers)
 
 
-def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
+def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: list[Unit]) -> ray.data.Dataset:
     """Return a Ray dataset that computes each unit in a single process, and yields summaries."""
     pool = sized.pool
     job = [reference]  # Ray would replace a bare reference by its value.
@@ -207,7 +209,7 @@ def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.da
 
 
 def _staged_dataset(
-    sized: SizedPool, reference: ray.ObjectRef, units: Units, num_blocks: int
+    sized: SizedPool, reference: ray.ObjectRef, units: list[Unit], num_blocks: int
 ) -> ray.data.Dataset:
     """Return a Ray dataset that prepares units on CPUs, infers on GPUs, and writes on CPUs.
 
@@ -231,21 +233,21 @@ def _staged_dataset(
     return _map_actors(dataset, _finish_units, job, counts, MAX_RETRIES, **options)
 
 
-def _units_per_block(sized: SizedPool, units: Units) -> int:
+def _units_per_block(sized: SizedPool, units: list[Unit]) -> int:
     """Return how many units of average size have `BLOCK_ROWS` rows, or fill a GPU batch."""
-    num_rows: int = sum(unit["num_rows"] for unit in units)
+    num_rows = sum(unit["num_rows"] for unit in units)
     return max(BLOCK_ROWS * len(units) // max(1, num_rows), _units_per_batch(sized, units))
 
 
-def _count_blocks(sized: SizedPool, units: Units, max_block_units: int) -> int:
+def _count_blocks(sized: SizedPool, units: list[Unit], max_block_units: int) -> int:
     """Return the number of tasks among which `_staged_dataset` divides the units."""
     min_blocks = min(len(units), BLOCKS_PER_WORKER * sized.cpu_workers)
     return max(min_blocks, ceil_div(len(units), max_block_units))
 
 
-def _units_per_batch(sized: SizedPool, units: Units) -> int:
+def _units_per_batch(sized: SizedPool, units: list[Unit]) -> int:
     """Return how many units of average size fill a GPU batch, which has ``device_rows`` rows."""
-    num_rows: int = sum(unit["num_rows"] for unit in units)
+    num_rows = sum(unit["num_rows"] for unit in units)
     num_units = sized.pool.device_rows * len(units) / max(1, num_rows)
     if sized.pool.gpu_batch_rows:
         # A separately configured GPU batch is large. Rounding up would leave a few extra rows,
@@ -329,7 +331,7 @@ class Actor:
 
 
 @contextmanager
-def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> Iterator[bool]:
+def _attempt(worker: workers.UnitWorker, stage: str, unit: Unit) -> Iterator[bool]:
     """Track a task's crashes, and yield whether it has crashed so often that it must be postponed.
 
     The task is identified by its stage and its first ``unit``. The block is fenced, so it cannot
@@ -351,7 +353,7 @@ def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     blocks = []
     num_bytes = 0
     deadline_s = time.monotonic() + MAX_TASK_S
-    for source, source_units in groupby(units.to_pylist(), lambda unit: unit["source"]):
+    for source, source_units in groupby(_list_units(units), lambda unit: unit["source"]):
         worker = _unit_worker(job[0], source)
         unit_list = list(source_units)
         with _attempt(worker, "prepare", unit_list[0]) as keeps_crashing:
@@ -382,7 +384,7 @@ def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
 
 def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     """Run the stage after the GPU: complete and write pickled units, and return their summaries."""
-    summaries: list[pa.Table] = []
+    summaries: list[Summary] = []
     for source, source_works in groupby(_unpickle(block), lambda work: work.unit["source"]):
         worker = _unit_worker(job[0], source)
         works = list(source_works)
@@ -390,10 +392,14 @@ def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
             if keeps_crashing:
                 works = [_postpone(work.unit) for work in works]
             summaries += map(worker.finish, works)
-    return pa.concat_tables(summaries)
+    return to_block(summaries)
 
 
-def _postpone(unit: dict[str, Any]) -> Work:
+def _list_units(block: pa.Table) -> list[Unit]:
+    return block.to_pylist()
+
+
+def _postpone(unit: Unit) -> Work:
     """Return an empty result for a crashing unit, so that the driver sends it again later."""
     return Work(unit, is_postponed=True)
 
@@ -408,18 +414,18 @@ def _unpickle(block: pa.Table) -> list[Work]:
     return from_column(block["work"])
 
 
-def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
+def _run_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     """Run all stages for a table of units in this worker process, and return their summaries."""
     summaries = []
-    for source, source_units in groupby(units.to_pylist(), lambda unit: unit["source"]):
+    for source, source_units in groupby(_list_units(units), lambda unit: unit["source"]):
         worker = _unit_worker(job[0], source)
         unit_list = list(source_units)
         with _attempt(worker, "all", unit_list[0]) as keeps_crashing:
             if keeps_crashing:
                 summaries += [worker.finish(_postpone(unit)) for unit in unit_list]
             else:
-                summaries.append(worker.run_units(pa.Table.from_pylist(unit_list)))
-    return pa.concat_tables(summaries)
+                summaries += worker.run_units(unit_list)
+    return to_block(summaries)
 
 
 @lru_cache(maxsize=1)

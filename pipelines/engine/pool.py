@@ -16,6 +16,7 @@ from nextscale.infra.schema import NOT_IN_SUBSET, REJECTIONS, REPEATED_KEY
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account
 from nextscale.pipelines.engine.operator_times import OperatorTimes
+from nextscale.pipelines.engine.unit_types import Summary, count_computed
 
 UNIT_ROWS = 256  # The default of `Pool.unit_rows`, which `sizing` adapts to the operators.
 MIN_ROWS = 100  # `FailureLimit` does not stop a phase before it has computed this many rows.
@@ -104,9 +105,9 @@ class FailureLimit:
         self.reasons: Counter[str] = Counter()
         self.examples: dict[str, str] = {}
 
-    def add(self, unit: dict[str, Any]) -> None:
+    def add(self, unit: Summary) -> None:
         """Count the failures of a unit, given its summary. Raises ConfigError above the limit."""
-        self.num_rows += sum(int(rows) for rows, _, _ in unit["batches"])
+        self.num_rows += count_computed(unit)
         for error in unit["errors"]:
             reason = f"{error['stage']}:{error['type']}"
             self.reasons[reason] += 1
@@ -137,18 +138,17 @@ AMOUNTS = (
 )
 
 
-def unit_amounts(pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
+def unit_amounts(pool: Pool, unit: Summary) -> dict[str, float]:
     """Return the rows, seconds and other resources that a unit has used, given its summary."""
-    # Each batch is [computed rows, seconds to load, seconds in operators].
-    load_s = sum(seconds for _, seconds, _ in unit["batches"])
-    operators_s = sum(seconds for _, _, seconds in unit["batches"])
+    load_s = sum(batch["load_s"] for batch in unit["batches"])
+    operators_s = sum(batch["operators_s"] for batch in unit["batches"])
     busy_s = load_s + operators_s + unit["write_s"]
     # A separate GPU stage reserves its GPU while it computes or waits. Without such a stage, the
     # worker holds its GPU for the whole unit.
     gpu_s = unit["device_s"] + unit["waited_s"] if unit["device_s"] else busy_s
     return unit["used"] | {
         "units": 1,
-        "rows_computed": sum(int(rows) for rows, _, _ in unit["batches"]),
+        "rows_computed": count_computed(unit),
         "load_s": load_s,
         "operators_s": operators_s,
         "write_s": unit["write_s"],
@@ -162,14 +162,14 @@ def unit_amounts(pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
 class RunCosts:
     """Adds up the costs of all units. ``watch`` receives the summary of each unit."""
 
-    def __init__(self, watch: Callable[[dict[str, Any]], None] | None = None) -> None:
+    def __init__(self, watch: Callable[[Summary], None] | None = None) -> None:
         self.watch = watch
         self.amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0)
         self.times = OperatorTimes()
         self.file: tuple[Storage, str] | None = None  # Where `save` writes the amounts.
         self._saved_s = time.monotonic()
 
-    def add(self, pool: Pool, unit: dict[str, Any]) -> None:
+    def add(self, pool: Pool, unit: Summary) -> None:
         """Add a finished work unit's rows, seconds and other costs to the totals.
 
         ``unit`` is the summary from `UnitWorker`. The totals are saved at intervals.

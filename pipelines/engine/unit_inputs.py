@@ -8,12 +8,12 @@ their rows may contain the numbers of parts, which change if another source grow
 
 import uuid
 from dataclasses import replace
-from typing import Any
 
 import pyarrow as pa
 
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.engine.unit_types import Unit
 
 FILE_ROWS = 2048
 
@@ -34,7 +34,7 @@ def write_unit_inputs(job: Job, part: int, rows: pa.Table) -> None:
         job.storage.write_rows(_path(job, part, number), rows.slice(start, FILE_ROWS))
 
 
-def read_unit_input(job: Job, unit: dict[str, Any]) -> pa.Table | None:
+def read_unit_input(job: Job, unit: Unit) -> pa.Table | None:
     """Return a unit's rows of `Split.rows`, or None if they are not stored."""
     if not job.inputs_name or unit["is_only"]:
         return None

@@ -7,11 +7,10 @@ would be idle. The name of its file contains its rows, so a run can resume from 
 import re
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.workers import Units
+from nextscale.pipelines.engine.unit_types import Unit, new_unit
 
 UNITS_PER_WORKER = 4  # With several units each, workers end at about the same time.
 ROWS_MULTIPLE = 4  # Networks on a CPU pad their batches to at most this many rows by default.
@@ -22,8 +21,8 @@ class UnitQueue:
     """The units of a run. ``row_counts`` maps part numbers to the number of rows to compute."""
 
     def __init__(self, job: Job, row_counts: dict[int, int]) -> None:
-        self.units: Units = []  # A unit's `number` is its index in this list.
-        self.waiting: deque[dict[str, Any]] = deque()  # These units have not been taken yet.
+        self.units: list[Unit] = []  # A unit's `number` is its index in this list.
+        self.waiting: deque[Unit] = deque()  # These units have not been taken yet.
         self.committed: dict[int, list[range]] = {}  # The rows of each part's unit files.
         self.rows_left = dict.fromkeys(row_counts, 0)  # The uncommitted rows of each part.
 
@@ -36,36 +35,29 @@ class UnitQueue:
                 self.rows_left[part] += len(gap)
                 for start in gap[:: pool.max_unit_rows]:
                     unit_rows = min(pool.max_unit_rows, gap.stop - start)
-                    unit = {
-                        "source": 0,
-                        "part": part,
-                        "start": start,
-                        "is_only": unit_rows == num_rows,
-                        "batch_rows": pool.batch_rows,
-                        # This counts input rows. One source file may have thousands of samples.
-                        "num_rows": unit_rows,
-                        "number": len(self.units),
-                    }
+                    unit = new_unit(part, start, unit_rows, pool.batch_rows)
+                    unit.update({"number": len(self.units), "is_only": unit_rows == num_rows})
                     self.units.append(unit)
         self.waiting.extend(self.units)
 
-    def add_other_source(self, source: int, units: Iterable[dict[str, Any]]) -> None:
+    def add_other_source(self, source: int, units: Iterable[Unit]) -> None:
         """Append the units of another job. They only leave unit files, which its own run merges."""
         for unit in units:
             self.units.append(
-                unit | {"source": source, "is_only": False, "number": len(self.units)}
+                {**unit, "source": source, "is_only": False, "number": len(self.units)}
             )
             self.waiting.append(self.units[-1])
 
     def count_waiting_rows(self) -> int:
         return sum(unit["num_rows"] for unit in self.waiting)
 
-    def take(self, max_rows: int) -> dict[str, Any]:
+    def take(self, max_rows: int) -> Unit:
         """Return the next unit. Its rows after ``max_rows`` stay in the queue as a new unit."""
         unit = self.waiting.popleft()
         if unit["num_rows"] > max_rows:
             unit["is_only"] = False
-            rest = unit | {
+            rest: Unit = {
+                **unit,
                 "start": unit["start"] + max_rows,
                 "num_rows": unit["num_rows"] - max_rows,
                 "number": len(self.units),
@@ -75,7 +67,7 @@ class UnitQueue:
             self.waiting.appendleft(rest)
         return unit
 
-    def take_all(self, num_workers: int, min_rows: int = 1) -> Units:
+    def take_all(self, num_workers: int, min_rows: int = 1) -> list[Unit]:
         """Return all waiting units, divided down to ``min_rows`` so that the workers are busy."""
         max_rows = ceil_div(self.count_waiting_rows(), num_workers)
         if num_workers > 1:

@@ -25,7 +25,7 @@ from nextscale.pipelines.engine.pool import HAS_PENDING
 from nextscale.pipelines.engine.questions import list_questions
 from nextscale.pipelines.engine.row_inputs import read_row_inputs, write_row_inputs
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.engine.workers import split_batches
+from nextscale.pipelines.engine.unit_reader import split_batches
 
 BAD_ANSWER = failure("bad_answer", "an answer has failed a check, and is requested again")
 _TEXT_LISTS = ("variants", "transitions")  # These columns list the further texts of a sample.

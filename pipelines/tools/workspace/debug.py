@@ -12,6 +12,7 @@ from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.one_pass import choose_followers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import split_part
+from nextscale.pipelines.engine.unit_types import new_unit
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe
@@ -63,14 +64,7 @@ def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
         )
 
     pool = phase.pool
-    work = UnitWorker(job).compute(
-        {
-            "part": part,
-            "start": start,
-            "num_rows": pool.max_unit_rows,
-            "batch_rows": pool.batch_rows,
-        }
-    )
+    work = UnitWorker(job).compute(new_unit(part, start, pool.max_unit_rows, pool.batch_rows))
     tables = [rows for rows in (*work.reused, *work.computed) if "error" in rows.column_names]
     return sum(len(rows) - rows["error"].null_count for rows in tables)
 

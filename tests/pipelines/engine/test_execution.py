@@ -19,7 +19,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.engine import workers
+from nextscale.pipelines.engine import part_tasks
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
@@ -368,7 +368,7 @@ def test_compaction_can_be_run_again(tmp_path: Path, log: Path) -> None:
     run_phase(storage, phase)
     part_hashes = content(tmp_path / "ws")
     # Compact part 0 again. Its 23 rows were in units of 4.
-    workers.compact(Job(storage, phase, None), 0, list(range(0, 23, 4)))
+    part_tasks.compact(Job(storage, phase, None), 0, list(range(0, 23, 4)))
     assert content(tmp_path / "ws") == part_hashes
 
 

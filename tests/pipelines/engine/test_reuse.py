@@ -15,7 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.engine import workers
+from nextscale.pipelines.engine import part_tasks
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -23,6 +23,7 @@ from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, path_of, row_versions
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.engine.unit_types import new_unit
 from nextscale.pipelines.engine.workers import UnitWorker
 
 SCHEMA = pa.schema([column("id", pa.string(), "", ""), column("v", pa.string(), "", ""), ERROR])
@@ -327,12 +328,11 @@ def test_only_changed_files_are_indexed_again(tmp_path: Path) -> None:
     def index(files: dict[str, File]) -> tuple[list[str], int]:
         phase = Phase("t", "id", SCHEMA, Archives(files), 1, (), Pool(unit_rows=1), ())
         job = make_job(storage, phase)
-        count = workers.count(job, 0)
+        count = part_tasks.count(job, 0)
         assert count is not None
         for start in range(count):
-            unit = {"part": [0], "start": [start], "is_only": [False], "batch_rows": [1]}
-            UnitWorker(job).run_unit(pa.table(unit | {"num_rows": [1]}))
-        part = workers.compact(job, 0, [range(row, row + 1) for row in range(count)]).part
+            UnitWorker(job).run_unit(new_unit(0, start, 1, 1))
+        part = part_tasks.compact(job, 0, [range(row, row + 1) for row in range(count)]).part
         record = TableRecord("t", phase.fingerprint, phase.row_spec, "id", (part,))
         records.save_record(storage, record)
         return storage.read_table(record.path(0))["id"].to_pylist(), count

@@ -2,9 +2,7 @@
 
 from dataclasses import replace
 
-import pyarrow as pa
-
-from nextscale.pipelines.engine import unit_inputs, workers
+from nextscale.pipelines.engine import part_tasks, unit_inputs, workers
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.units import UnitQueue
@@ -32,7 +30,7 @@ def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):
         return list_rows(self, storage, part)
 
     monkeypatch.setattr(SampleInput, "rows", count_listings)
-    queue = UnitQueue(job, {0: workers.count(job, 0)})
+    queue = UnitQueue(job, {0: part_tasks.count(job, 0)})
     # Another run must not read these files, whose numbers of parts may be outdated.
     assert unit_inputs.read_unit_input(job, queue.units[0])
     other_run = unit_inputs.with_unit_inputs(plain_job)
@@ -40,10 +38,10 @@ def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):
     for unit in queue.take_all(1):
         worker = workers.UnitWorker(job)  # Each unit has its own worker, as in a cluster.
         with worker.settings:
-            worker.run_unit(pa.Table.from_pylist([unit]))
+            worker.run_unit(unit)
         queue.commit(unit["number"])
     assert len(queue.committed[0]) > 2
-    finished = workers.compact(job, 0, queue.committed[0])
+    finished = part_tasks.compact(job, 0, queue.committed[0])
     assert listed_parts == [0]
     assert recipe.storage.find(f"{job.phase.table}/_units") == []
 

@@ -80,7 +80,7 @@ def test_a_run_resumes_from_units_of_any_size(phase, tmp_path):
     with worker.settings:
         for start, num_rows in [(2, 3), (3, 1), (9, 2)]:  # They overlap, and leave gaps.
             unit = {"part": 0, "start": start, "num_rows": num_rows, "batch_rows": 2}
-            worker.run_unit(pa.Table.from_pylist([unit | {"is_only": False}]))
+            worker.run_unit(unit | {"is_only": False})
     costs = RunCosts()
     run_phase(storage, replace(phase, pool=Pool(unit_rows=3)), costs=costs)
 

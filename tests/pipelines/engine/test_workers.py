@@ -20,7 +20,8 @@ from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.workers import MAX_BATCH_BYTES, UnitWorker, split_batches
+from nextscale.pipelines.engine.unit_reader import MAX_BATCH_BYTES, split_batches
+from nextscale.pipelines.engine.workers import UnitWorker
 from tests.pipelines.conftest import this_process
 
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -127,4 +128,4 @@ def test_a_task_returns_its_units_after_some_minutes(tmp_path, monkeypatch):
     monkeypatch.setattr(workers, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
     worker = UnitWorker(make_job(Storage(str(tmp_path)), make_phase(Half(""))))
     monkeypatch.setattr(worker, "run_unit", lambda unit: unit)
-    assert worker.run_units(pa.table({"number": range(50)}))["number"].to_pylist() == [0, 1, 2]
+    assert worker.run_units(range(50)) == [0, 1, 2]

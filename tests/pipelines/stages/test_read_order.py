@@ -13,7 +13,7 @@ from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DECISIONS, SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage, _merge_ranges
 from nextscale.infra.tables.records import load_record, run_of
-from nextscale.pipelines.engine.workers import split_batches
+from nextscale.pipelines.engine.unit_reader import split_batches
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.sources import parts

@@ -39,6 +39,7 @@ from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.session import lazy_session, start_ray
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
+from nextscale.pipelines.engine.unit_types import Summary, count_computed
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, require_pools
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
@@ -349,7 +350,7 @@ def _measure_phase(
         gpu_batch_rows=None,
     )
     # `run_phase` fills `units` through the callback, with the timings of each finished unit.
-    units: list[dict[str, Any]] = []
+    units: list[Summary] = []
     costs = RunCosts(lambda unit: units.append(unit))
     followers = tuple(
         replace(follower, phase=replace(follower.phase, pool=sample_pool))
@@ -445,9 +446,7 @@ def _sum_column(answers: list[dict[str, Any]], column: str) -> float:
     return sum(answer[column] or 0 for answer in answers)
 
 
-def _add_times(
-    phase: PhaseSpec, units: list[dict[str, Any]], estimate: PhaseEstimate
-) -> PhaseEstimate:
+def _add_times(phase: PhaseSpec, units: list[Summary], estimate: PhaseEstimate) -> PhaseEstimate:
     """Return the estimate with the CPU and GPU seconds of the phase's workers and vLLM engines.
 
     ``units`` has the measured timings of the sample's units of work. They give a time per row and
@@ -457,9 +456,9 @@ def _add_times(
     rows = np.zeros(len(units))
     seconds = np.zeros(len(units))
     for index, unit in enumerate(units):
-        batches = unit["batches"]
-        rows[index] = sum(num_rows for num_rows, _, _ in batches)
-        seconds[index] = unit["write_s"] + sum(load_s + run_s for _, load_s, run_s in batches)
+        rows[index] = count_computed(unit)
+        batches_s = sum(batch["load_s"] + batch["operators_s"] for batch in unit["batches"])
+        seconds[index] = unit["write_s"] + batches_s
 
     # A worker's first unit includes its startup, such as loading a model. The time per row is
     # therefore measured on the later units, if there are any.
