@@ -65,6 +65,9 @@ class Shard:
 Repeat = tuple[Example, int]
 """One use of an example, with the 0-based number of this use."""
 
+# A fixed time gives the same bytes in each run.
+_TAR_OPTIONS = {"encoder": False, "mtime": 0, "user": "", "group": "", "mode": 0o644}
+
 
 def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     """Write shuffled examples to WebDataset tars, with an image, a caption and a JSON file each.
@@ -72,23 +75,20 @@ def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedR
     Every image is named .jpg, whatever its format. Readers need the same extensions for all
     samples, and detect the format from the content.
     """
+    from webdataset import TarWriter  # This imports PyTorch if it is installed.
+
     # An empty tar keeps the numbers consecutive, for patterns such as {000000..000009}.tar.
     required_stems = () if shard.settings.by_size else (f"data/{shard.number:06d}",)
     for stem, repeats in _shuffle(shard, examples, required_stems):
-        with (
-            shard.export.writing(f"{stem}.tar") as file,
-            tarfile.open(fileobj=file, mode="w|") as tar,
-        ):
+        with shard.export.writing(f"{stem}.tar") as file, TarWriter(file, **_TAR_OPTIONS) as tar:
             for number, (example, repeat) in enumerate(repeats):
-                members = {
+                sample = {
+                    "__key__": f"{example.row['sample_id']}-{number}",
                     "jpg": example.files[0],
                     "txt": _caption_of(example, repeat).encode(),
                     "json": json.dumps(example.row).encode(),
                 }
-                for suffix, content in members.items():
-                    member = tarfile.TarInfo(f"{example.row['sample_id']}-{number}.{suffix}")
-                    member.size = len(content)
-                    tar.addfile(member, io.BytesIO(content))
+                tar.write(sample)
                 yield ExportedRow(example.split, stem, example.row["sample_id"], [f"{stem}.tar"])
 
 
