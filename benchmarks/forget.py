@@ -65,7 +65,7 @@ def main(folder: Path, num_rows: int, *, with_packs: bool) -> None:
     from nextscale.infra.sql import catalog
     from nextscale.infra.tables.names import Tables
     from nextscale.pipelines.engine.table import load_existing, materialize
-    from nextscale.pipelines.stages.pack.pack import pack_table
+    from tests.pipelines.projects import stored_pack_table
 
     recipe = build(folder, [num_rows], with_codes=with_packs)
     listings = "samples/web/_files"  # the record of the samples names those of the template
@@ -74,7 +74,7 @@ def main(folder: Path, num_rows: int, *, with_packs: bool) -> None:
     )
     if with_packs:
         tokens = load_existing(recipe.storage, Tables.TOKENS.of(recipe.tokens_name))
-        materialize(recipe.storage, pack_table(recipe, tokens))
+        materialize(recipe.storage, stored_pack_table(recipe, tokens))
     with catalog.connect(recipe.storage) as con:
         [(key,)] = con.sql(
             "SELECT key FROM samples WHERE sample_id = "

@@ -28,10 +28,10 @@ from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from tests.pipelines.projects import stored_pack_table
 
 SIDE = 272
 
@@ -64,7 +64,7 @@ def update(recipe: Recipe) -> tuple[float, dict[str, int]]:
     started = time.perf_counter()
     documents = curate(recipe)
     tokens = [materialize(storage, phase) for phase in token_phases(recipe, documents)]
-    materialize(storage, pack_table(recipe, *tokens))
+    materialize(storage, stored_pack_table(recipe, *tokens))
     duration_s = time.perf_counter() - started
     records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]
     return duration_s, {r["table"]: r["rows_computed"] for r in records if "rows_computed" in r}

@@ -26,4 +26,4 @@ def build(run: Run[ConversationRecipe]) -> None:
     # Ray Data, on GPUs: multi-scale indices with self-correction targets, and text tokens.
     tokens = extract_codes(run, documents)
     # Ray tasks, on CPUs: WebDataset shards of packs that are balanced by FLOPs.
-    pack(run, tokens)
+    pack(run, documents, tokens)

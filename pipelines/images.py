@@ -22,11 +22,11 @@ def build(run: Run[ImageRecipe]) -> None:
     scores = deduplicate(run, scores)
     # DuckDB: aesthetic and SigLIP filtering by the recipe's rules, then topic resampling.
     kept = filter_and_resample(run, scores)
-    # Ray Data: VLM recaptioning, by a server or on the cluster's GPUs.
+    # Ray actors ask a VLM for new captions, and Ray Data then checks them.
     captions = recaption(run, kept)
     # Ray Data, on CPUs: each image is cropped to a size of the tokenizer, and gets its text.
     documents = build_documents(run, captions)
     # Ray Data, on GPUs: multi-scale indices with self-correction targets, and text tokens.
     tokens = extract_codes(run, documents)
     # Ray tasks, on CPUs: WebDataset shards of packs that are balanced by FLOPs.
-    pack(run, tokens)
+    pack(run, documents, tokens)

@@ -33,7 +33,7 @@ from nextscale.pipelines.checks.replaced_results import protect_paid_results
 from nextscale.pipelines.checks.small_images import describe_small_images
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
-from nextscale.pipelines.engine.status import Comparison, compare_tables
+from nextscale.pipelines.engine.status import Comparison, DryRun
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.load import load_recipe
@@ -46,7 +46,6 @@ from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.stages.context import STEPS, Run, SourcesChangedError, Step
 from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
-    update_tokens,
 )
 from nextscale.pipelines.stages.pack.spec import HAS_FACTS
 from nextscale.pipelines.stages.train.train import train_config, train_packs
@@ -108,7 +107,7 @@ def run(
             other two errors.
     """
     recipe = load_recipe(recipe)
-    steps = _select_steps(recipe, until)
+    steps = select_steps(recipe, until)
     with explain_errors():
         plan = check(recipe, with_tokens="tokenize" in steps)
         train_config(recipe)  # Report mistakes in the `train` section before any work starts.
@@ -143,7 +142,7 @@ def run(
         )
 
 
-def _select_steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
+def select_steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
     """Return the steps to run. Raises ConfigError if the recipe does not reach ``until``."""
     if until not in (None, *STEPS):
         raise ConfigError(f"until is {until!r}: choose one of {', '.join(STEPS)}")
@@ -341,18 +340,19 @@ def curate(
     return records[-1]  # Without steps, the documents are the last table.
 
 
+def walk_dry(recipe: Recipe, until: Step, listings: Listings | None = None) -> DryRun:
+    """Compare the tables with their stored versions, up to a step or to the recipe's last one."""
+    dry_run = DryRun()
+    steps = select_steps(recipe, None)[: STEPS.index(until) + 1]
+    run_dag(Run(recipe, dry_run, listings, steps))
+    return dry_run
+
+
 def compare_recipe(
     recipe: Recipe, listings: Listings | None = None, with_tokens: bool = True
 ) -> list[Comparison]:
     """Compare the tables up to the documents or tokens with their stored versions, in order."""
-
-    # `compare` replaces the action that computes a table, so the pipeline only records comparisons.
-    def pipeline(compare: TableAction) -> None:
-        documents = curate(recipe, compare, listings)
-        if with_tokens and recipe.tokenize is not None:
-            update_tokens(recipe, documents, compare)
-
-    return compare_tables(pipeline)
+    return walk_dry(recipe, "tokenize" if with_tokens else "curate", listings).comparisons
 
 
 def outdated_tables(

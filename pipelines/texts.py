@@ -26,4 +26,4 @@ def build(run: Run[TextRecipe]) -> None:
     # Ray Data, on CPUs: text tokens.
     tokens = extract_codes(run, documents)
     # Ray tasks, on CPUs: WebDataset shards of packs that are balanced by FLOPs.
-    pack(run, tokens)
+    pack(run, documents, tokens)

@@ -28,11 +28,11 @@ def build(run: Run[VideoRecipe]) -> None:
     kept = filter_and_resample(run, scores)
     # Ray Data, on GPUs: motion-adaptive frame selection by RAFT's optical flow.
     frames = select_frames(run, kept)
-    # Ray Data: VLM recaptioning, of each clip and of what happens between its frames.
+    # Ray actors ask a VLM about each clip and its transitions, and Ray Data checks the texts.
     captions = recaption(run, frames)
     # Ray Data, on CPUs: frames and texts are interleaved.
     documents = build_documents(run, captions)
     # Ray Data, on GPUs: multi-scale indices with self-correction targets, and text tokens.
     tokens = extract_codes(run, documents)
     # Ray tasks, on CPUs: WebDataset shards of packs that are balanced by FLOPs.
-    pack(run, tokens)
+    pack(run, documents, tokens)

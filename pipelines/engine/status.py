@@ -1,17 +1,19 @@
 """Which tables of a pipeline are up to date, and what a run would compute. Nothing is written."""
 
-from collections.abc import Callable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
-from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import split_part
-from nextscale.pipelines.engine.table import Table, TableAction, is_up_to_date, stored
+from nextscale.pipelines.engine.table import Table, is_up_to_date, stored
+
+_DECISIONS = (Tables.DECISIONS, Tables.CAPTION_DECISIONS)
 
 
 class State(NamedTuple):
@@ -42,28 +44,37 @@ class Comparison:
         return bool(self.waits_for) or not is_up_to_date(self.table, self.record)
 
 
-def compare_tables(pipeline: Callable[[TableAction], object]) -> list[Comparison]:
-    """Do a dry run of a pipeline, and compare each of its tables with the stored version.
+class DryRun:
+    """A `TableAction` that compares each table with its stored version, and computes nothing."""
 
-    ``pipeline`` receives a function to call for each table, in place of `materialize`.
-    """
-    comparisons: list[Comparison] = []
-    outdated: set[str] = set()
+    def __init__(self) -> None:
+        self.comparisons: list[Comparison] = []
+        self._outdated: set[str] = set()
+        self.waits_for = ""  # The table that has kept a stage from describing its own.
 
-    def compare(storage: Storage, table: Table) -> TableRecord:
-        waits_for = tuple(record.table for record in table.inputs if record.table in outdated)
+    def __call__(self, storage: Storage, table: Table) -> TableRecord:
+        waits_for = tuple(record.table for record in table.inputs if record.table in self._outdated)
         comparison = Comparison(table, stored(storage, table), waits_for)
-        comparisons.append(comparison)
+        self.comparisons.append(comparison)
         if comparison.is_outdated:
-            outdated.add(table.table)
+            self._outdated.add(table.table)
         if comparison.record is not None:
             return comparison.record
         # An empty placeholder lets the pipeline describe the tables that depend on this one.
         empty_part = Part(file="", num_rows=0)
         return TableRecord(table.table, fingerprint="", row_spec="", key="", parts=(empty_part,))
 
-    pipeline(compare)
-    return comparisons
+    def are_current(self, storage: Storage, records: Iterable[TableRecord]) -> bool:
+        """Return whether a real run would leave these tables as they are."""
+        for record in records:
+            is_decisions = parse_table(record.table).kind in _DECISIONS
+            # After a change that was undone, a run restores an earlier version of the decisions.
+            if record.table in self._outdated or (
+                is_decisions and record != load_record(storage, record.table)
+            ):
+                self.waits_for = record.table
+                return False
+        return True
 
 
 def state_of(storage: Storage, comparison: Comparison) -> State:

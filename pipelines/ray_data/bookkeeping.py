@@ -18,6 +18,7 @@ class DocumentIds(Operator):
 
     reads: ClassVar[tuple[str, ...]] = ("sample_id", "error")
     writes: ClassVar[pa.Schema] = pa.schema([("doc_id", pa.string()), ("task", pa.string())])
+    not_in_output: ClassVar[tuple[str, ...]] = ("tasks",)  # No table has its fingerprint.
 
     tasks: DocumentTasks
 

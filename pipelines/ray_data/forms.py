@@ -8,7 +8,7 @@ import io
 import math
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +24,7 @@ from nextscale.pipelines.sources.formats.metadata import to_json
 if TYPE_CHECKING:
     from ray.data import Dataset
 
-Column = pa.ChunkedArray | pa.Array
+Column: TypeAlias = pa.ChunkedArray | pa.Array
 Errors = list[dict[str, str] | None]
 Columns = dict[str, Column]
 

@@ -153,7 +153,7 @@ class Step:
         rows = pa.table(own | columns)
         if self.media is None:
             return rows
-        has_crops = "crop" in batch.column_names and batch["crop"].null_count < len(batch)
+        has_crops = "crop" in batch.column_names and restore(batch["crop"]).null_count < len(batch)
         if has_crops and not self.media.crop_bars and self.media.holds != "strings":
             raise ConfigError(
                 f"{self.name}: the column `crop` has values, but crop_bars is False: pass "

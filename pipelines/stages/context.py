@@ -6,6 +6,7 @@ from typing import Generic, Literal, TypeVar, get_args
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.pipelines.engine.status import DryRun
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.index import Listings
@@ -26,7 +27,8 @@ class Run(Generic[R]):
     # compares fingerprints, and `workspace retry` selects failed rows.
     action: TableAction = materialize
     listings: Listings | None = None  # The files of each source, or None to list them.
-    # Without steps, the DAG ends at the documents, and has no effect besides its `action`.
+    # Without steps, the DAG ends at the documents. It then has no effect besides its `action`, and
+    # neither has a `DryRun`.
     steps: Sequence[Step] = ()
     # Whether to raise `SourcesChangedError` if the `listings` are outdated after the documents.
     watches_sources: bool = False
@@ -35,6 +37,16 @@ class Run(Generic[R]):
     def update(self, table: Table) -> TableRecord:
         """Apply the action to a table, and return the table's record."""
         return self.action(self.recipe.storage, table)
+
+    @property
+    def is_dry(self) -> bool:
+        return isinstance(self.action, DryRun)
+
+    def are_current(self, *records: TableRecord) -> bool:
+        """Return whether a stage may read these tables. In a dry run, they may be outdated."""
+        if isinstance(self.action, DryRun):
+            return self.action.are_current(self.recipe.storage, records)
+        return True
 
 
 class SourcesChangedError(Exception):
@@ -61,6 +73,15 @@ class Curated(Scored):
 
     decisions: TableRecord
     inherited: TableRecord | None = None  # The captions that images get from their copies.
+
+
+@dataclass(frozen=True)
+class Documents:
+    """The documents of a dataset, and the tables that decide which of them are packed."""
+
+    record: TableRecord
+    decisions: tuple[TableRecord, ...]  # Those of the main rules, and then those of caption rules.
+    held_out: tuple[TableRecord, ...] = ()  # The validation split, if the dataset has one.
 
 
 def score_columns(recipe: Recipe, scored: Scored, names: Sequence[str]) -> ScoreColumns:

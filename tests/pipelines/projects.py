@@ -9,8 +9,10 @@ import numpy as np
 from PIL import Image
 
 import nextscale
-from nextscale.pipelines.stages.context import Run
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.split_into_clips.split_into_clips import split_into_clips
 from nextscale.pipelines.tools.commands.cli import main
 
@@ -81,3 +83,15 @@ def index_clips(recipe):
     """Run the DAG for videos up to the clips, and return each source's table."""
     run = Run(recipe)
     return split_into_clips(run, index_sources(run))
+
+
+def stored_pack_table(recipe, *tokens):
+    """Describe the packs of tokens, with the decisions and the split that the workspace has."""
+
+    def load(*kinds):
+        records = (load_record(recipe.storage, f"{kind}/{recipe.dataset}") for kind in kinds)
+        return tuple(filter(None, records))
+
+    decisions = load("decisions", *["caption_decisions"] * bool(recipe.caption_rules))
+    held_out = load("held_out") if recipe.hold_out else ()
+    return pack_table(recipe, Documents(None, decisions, held_out), *tokens)

@@ -19,9 +19,9 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.commands.cli import main
 from tests.misbehaving_server import Server, misbehaving_server
+from tests.pipelines.projects import stored_pack_table
 
 Edit = Callable[[Image.Image], Image.Image]
 SIZE = (512, 512)
@@ -155,7 +155,7 @@ def test_four_published_datasets_train_a_model_that_edits_an_image(
 
     # Tokenize and pack the documents.
     [phase] = token_phases(recipe, documents)
-    materialize(recipe.storage, pack_table(recipe, materialize(recipe.storage, phase)))
+    materialize(recipe.storage, stored_pack_table(recipe, materialize(recipe.storage, phase)))
     packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}")
     assert packs is not None
 

@@ -21,10 +21,10 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import compact
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import PENDING, load_pending, select_samples
+from tests.pipelines.projects import stored_pack_table
 
 STEPS = int(os.environ.get("NEXTSCALE_HISTORY_STEPS", "20"))
 SEEDS = range(1, 1 + int(os.environ.get("NEXTSCALE_HISTORIES", "1")))
@@ -186,7 +186,7 @@ def update(recipe):
     documents = curate(recipe)
     tokens = [materialize(recipe.storage, phase) for phase in token_phases(recipe, documents)]
     if recipe.pack:
-        materialize(recipe.storage, pack_table(recipe, *tokens))
+        materialize(recipe.storage, stored_pack_table(recipe, *tokens))
     write_catalog(recipe.storage)
 
 

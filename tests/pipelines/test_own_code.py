@@ -279,7 +279,7 @@ def test_a_transform_that_raises_fails_only_its_row(write_module):
         ("{}:darkn", {}, "did you mean `darken`"),
         ("blur", {}, "is not a function: name one as `module:function`"),
         ("{}:shrink", {"media": "video"}, "transforms"),
-        ("{}:shrink", {"media": "pair"}, "transforms"),
+        ("{}:shrink", {"media": "web", "source": {"kind": "jsonl"}}, "transforms"),
     ],
 )
 def test_a_mistake_in_a_transform_gets_one_line(write_module, transform, sections, message):

@@ -18,10 +18,10 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from tests.pipelines.as_large import check_as_large
+from tests.pipelines.projects import stored_pack_table
 
 SIZES = {"wide": (640, 480), "tiny": (64, 48)}
 
@@ -115,7 +115,7 @@ def test_the_imgedit_layout_becomes_documents_a_report_and_packs(imgedit, tmp_pa
     # The pack has the single edit and the conversation of three turns.
     [phase] = token_phases(recipe, record)
     tokens = materialize(storage, phase)
-    materialize(storage, pack_table(recipe, tokens))
+    materialize(storage, stored_pack_table(recipe, tokens))
     [pack] = open_packs(storage.path(f"packs/{recipe.tokens_name}"))
     roles = [[getattr(segment, "role", "text") for segment in s] for s in pack.segments]
     turn = ["condition", "text", "target"]

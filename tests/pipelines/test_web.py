@@ -22,9 +22,9 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.run import check, compare_recipe, curate
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from tests.pipelines.as_large import check_as_large
 from tests.pipelines.conftest import this_process
+from tests.pipelines.projects import stored_pack_table
 
 pytest.importorskip("py3langid")
 
@@ -352,7 +352,9 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path:
         }
         recipe = make_recipe(tmp_path, web, **changes)
         [phase] = token_phases(recipe, curate(recipe, materialize))
-        table = materialize(recipe.storage, pack_table(recipe, materialize(recipe.storage, phase)))
+        table = materialize(
+            recipe.storage, stored_pack_table(recipe, materialize(recipe.storage, phase))
+        )
         packs = open_packs(recipe.storage.path(table.table))
         documents = [d for n in range(packs.num_packs) for d in read_pack(packs, n).documents]
         # Only image segments have a schedule.

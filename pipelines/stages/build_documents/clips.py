@@ -8,13 +8,15 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart, sample_tables
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.recaption.clips import CaptionedClips, FramesInput
 
 
-def build_documents(run: Run[VideoRecipe], captioned: CaptionedClips) -> TableRecord:
+def build_documents(run: Run[VideoRecipe], captioned: CaptionedClips) -> Documents:
     """Write one interleaved document for each clip whose texts have passed the rules."""
-    return write_documents(run, clip_document_phase(run.recipe, *captioned))
+    parts, frames, captions, decisions, kept = captioned
+    phase = clip_document_phase(run.recipe, parts, frames, captions, decisions)
+    return write_documents(run, phase, kept, *filter(None, [decisions]))
 
 
 def clip_document_phase(

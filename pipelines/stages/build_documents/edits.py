@@ -11,7 +11,6 @@ import pyarrow.compute as pc
 from nextscale.infra.schema import CORRECTED, DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.pairs.edit_types import changes_view
 from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.engine.phase import Phase
@@ -22,13 +21,13 @@ from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import failure
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import Curated, Run, score_columns
+from nextscale.pipelines.stages.context import Curated, Documents, Run, score_columns
 from nextscale.pipelines.stages.inputs import KeptInput
 
 
-def build_documents(run: Run[PairRecipe], kept: Curated) -> TableRecord:
+def build_documents(run: Run[PairRecipe], kept: Curated) -> Documents:
     """Write one document for each kept edit, or series of consecutive edits."""
-    return write_documents(run, document_phase(run.recipe, kept))
+    return write_documents(run, document_phase(run.recipe, kept), kept.decisions)
 
 
 def document_phase(recipe: PairRecipe, curated: Curated) -> Phase:

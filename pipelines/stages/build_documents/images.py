@@ -13,15 +13,17 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import Curated, Run, score_columns
+from nextscale.pipelines.stages.context import Curated, Documents, Run, score_columns
 from nextscale.pipelines.stages.inputs import DocumentTasks
 from nextscale.pipelines.stages.recaption.choices import UsableChoicesInput, variant_conditions
 from nextscale.pipelines.stages.recaption.images import CaptionedImages
 
 
-def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> TableRecord:
+def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> Documents:
     """Write one document for each image whose caption has passed the rules."""
-    return write_documents(run, document_phase(run.recipe, *captioned))
+    caption_decisions = [captioned.decisions] if run.recipe.caption_rules else []
+    phase = document_phase(run.recipe, *captioned)
+    return write_documents(run, phase, captioned.curated.decisions, *caption_decisions)
 
 
 def select_scores(columns: Iterable[str]) -> tuple[str, ...]:

@@ -2,19 +2,18 @@
 
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_document import TextDocument
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import Curated, Run
+from nextscale.pipelines.stages.context import Curated, Documents, Run
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput
 
 
-def build_documents(run: Run[TextRecipe], kept: Curated) -> TableRecord:
+def build_documents(run: Run[TextRecipe], kept: Curated) -> Documents:
     """Write one document for each kept text or chat."""
-    return write_documents(run, document_phase(run.recipe, kept))
+    return write_documents(run, document_phase(run.recipe, kept), kept.decisions)
 
 
 def document_phase(recipe: TextRecipe, curated: Curated) -> Phase:

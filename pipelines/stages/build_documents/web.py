@@ -7,21 +7,20 @@ import pyarrow as pa
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
-from nextscale.pipelines.stages.context import Curated, Run
+from nextscale.pipelines.stages.context import Curated, Documents, Run
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
 from nextscale.pipelines.stages.score.pages import with_verdicts
 
 
-def build_documents(run: Run[WebRecipe], kept: Curated) -> TableRecord:
+def build_documents(run: Run[WebRecipe], kept: Curated) -> Documents:
     """Write one document for each kept page or conversation."""
-    return write_documents(run, document_phase(run.recipe, kept))
+    return write_documents(run, document_phase(run.recipe, kept), kept.decisions)
 
 
 def document_phase(recipe: WebRecipe, curated: Curated) -> Phase:

@@ -7,7 +7,7 @@ from nextscale.infra.sql.catalog_file import CATALOG, write_catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     calibrate_tokenizer,
     check_calibration,
@@ -15,7 +15,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
 from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
 
 
-def extract_codes(run: Run[Recipe], documents: TableRecord) -> list[TableRecord]:
+def extract_codes(run: Run[Recipe], documents: Documents) -> list[TableRecord]:
     """Tokenize the documents, and return a table for each noise variant.
 
     The result is empty if the run ends before this step, or if there is nothing to pack.
@@ -23,15 +23,19 @@ def extract_codes(run: Run[Recipe], documents: TableRecord) -> list[TableRecord]
     if "tokenize" not in run.steps:
         return []
     recipe = run.recipe
+    record = documents.record
+    if run.is_dry:
+        return update_tokens(recipe, record, run.action)
+
     # Existing packs need an update even if no document is left, because their content is outdated.
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
-    has_documents = documents.num_failed < documents.num_rows
+    has_documents = record.num_failed < record.num_rows
     if not has_packs and not has_documents:
         return []
 
     if not recipe.storage.exists(CATALOG):  # Analysts need not wait for a first tokenization.
         write_catalog(recipe.storage)
     # For a `latent` tokenizer, warn if its calibration fits badly, or fit a missing one.
-    check_calibration(recipe, documents)
-    calibrate_tokenizer(recipe, documents)
-    return update_tokens(recipe, documents, run.action)
+    check_calibration(recipe, record)
+    calibrate_tokenizer(recipe, record)
+    return update_tokens(recipe, record, run.action)

@@ -7,12 +7,11 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, hide_table, load_record
+from nextscale.infra.tables.records import TableRecord, hide_table
 from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.held_out import is_empty, validation_packs
 from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
@@ -24,19 +23,25 @@ from nextscale.tokenize_offline.tokenizers.latent import Latent
 logger = logging.getLogger(__name__)
 
 
-def pack(run: Run[Recipe], tokens: Sequence[TableRecord]) -> None:
+def pack(run: Run[Recipe], documents: Documents, tokens: Sequence[TableRecord]) -> None:
     """Update the training packs and the validation packs, unless the run ends before this step.
 
     ``tokens`` contains the token table, followed by its noise variants.
     """
     if "pack" not in run.steps or not tokens:
         return
+    if not run.are_current(*tokens, *documents.decisions, *documents.held_out):
+        return
     recipe = run.recipe
-    packs = pack_table(recipe, *tokens)
+    packs = pack_table(recipe, documents, *tokens)
     run.update(packs)
     validation = validation_packs(recipe.validation_name, packs)
-    if recipe.hold_out and not is_empty(recipe.storage, validation):
+    has_validation = bool(recipe.hold_out) and not is_empty(recipe.storage, validation)
+    if has_validation:
         run.update(validation)
+    if run.is_dry:
+        return
+    if has_validation:
         write_mix(recipe.storage, packs, validation)
         return
 
@@ -50,7 +55,9 @@ def pack(run: Run[Recipe], tokens: Sequence[TableRecord]) -> None:
         )
 
 
-def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:
+def pack_table(
+    recipe: Recipe, documents: Documents, tokens: TableRecord, *noise_variants: TableRecord
+) -> PackTable:
     """Describe a dataset's packs, balanced by the recipe's cost model, without writing them."""
     pack = recipe.pack
     assert pack is not None
@@ -60,19 +67,9 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
         pack.cost_model, vocabulary_of(tokens), pack.checkpointing, shape
     )
 
-    # The decisions and the held-out samples determine which documents are packed, and how often.
-    kinds = ["decisions"]
-    if recipe.caption_rules:
-        kinds.append("caption_decisions")
-    records = [load_record(recipe.storage, f"{kind}/{recipe.dataset}") for kind in kinds]
-    decisions = tuple(record for record in records if record is not None)
-
-    held_out_record = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
-    held_out = (held_out_record,) if held_out_record is not None and recipe.hold_out else ()
-
     name = recipe.tokens_name
     component = PackComponent(
-        name, tokens, noise_variants, decisions, pack.repeats, held_out=held_out
+        name, tokens, noise_variants, documents.decisions, pack.repeats, held_out=documents.held_out
     )
     return PackTable(
         name,

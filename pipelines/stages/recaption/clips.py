@@ -44,6 +44,7 @@ class CaptionedClips(NamedTuple):
     frames: TableRecord
     captions: TableRecord
     decisions: TableRecord | None  # The decisions of the caption rules, if there are such rules.
+    kept: TableRecord  # The decisions of the main rules.
 
 
 def recaption(run: Run[VideoRecipe], selected: SelectedFrames) -> CaptionedClips:
@@ -51,7 +52,8 @@ def recaption(run: Run[VideoRecipe], selected: SelectedFrames) -> CaptionedClips
     curated, parts, frames = selected
     phase = transition_phase(run.recipe, parts, frames, curated.overrides, curated.contents)
     captions = run.update(phase)
-    return CaptionedClips(parts, frames, captions, filter_captions(run, curated, captions))
+    decisions = filter_captions(run, curated, captions)
+    return CaptionedClips(parts, frames, captions, decisions, curated.decisions)
 
 
 @dataclass(frozen=True)

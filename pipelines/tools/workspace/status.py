@@ -11,15 +11,12 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables, parse_table, stage_of
-from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.status import Comparison, State, state_of
-from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import compare_recipe
-from nextscale.pipelines.stages.pack.held_out import held_out_table, is_empty, validation_packs
-from nextscale.pipelines.stages.pack.pack import pack_table
+from nextscale.pipelines.run import walk_dry
 from nextscale.pipelines.stages.train.train import train_state
 from nextscale.pipelines.tools.reports.job_graph import (
     describe_time,
@@ -131,20 +128,12 @@ def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[S
         elif state.state == "running" and isinstance(comparison.table, PhaseSpec):
             followers = (follower.phase.table for follower in comparison.table.followers)
             leader_by_follower |= dict.fromkeys(followers, state.table)
+        elif state.state == "done" and comparison.record and Tables.PACKS.includes(state.table):
+            state = state._replace(
+                reason=state.reason + _describe_kept_documents(comparison.record)
+            )
         states.append(state)
     return states
-
-
-def _has_other_decisions(storage: Storage, comparison: Comparison) -> bool:
-    """Return whether a run would restore earlier decisions, as after a change that was undone.
-
-    ``comparison.record`` is the stored version of a table that matches the recipe. For a table of
-    decisions, this checks whether another version is the current one.
-    """
-    table = comparison.table.table
-    if not (Tables.DECISIONS.includes(table) or Tables.CAPTION_DECISIONS.includes(table)):
-        return False
-    return comparison.record != load_record(storage, table)
 
 
 def status(recipe: Recipe) -> list[State]:
@@ -155,45 +144,24 @@ def status(recipe: Recipe) -> list[State]:
     # therefore skipped if the table has no files anyway.
     needs_download = isinstance(recipe.tokenizer, PublishedWeights)
     skips_tokens = needs_download and not storage.names(tokens_table)
-    comparisons = compare_recipe(recipe, with_tokens=not skips_tokens)
-    states = _table_states(storage, comparisons)
+    dry_run = walk_dry(recipe, "curate" if skips_tokens else "pack")
+    states = _table_states(storage, dry_run.comparisons)
     if skips_tokens and recipe.tokenize is not None:
         return [*states, State(tokens_table, "missing", "never computed")]
-    if recipe.tokenize is None or recipe.pack is None:
-        return states
 
-    # The packs can only be checked when all their inputs are up to date.
-    packs_name = Tables.PACKS.of(recipe.tokens_name)
-    # The last comparisons are for the token tables, one for each noise variant.
-    tokens = comparisons[-recipe.tokenize.noise_variants :]
-    outdated = [comparison for comparison in tokens if comparison.is_outdated]
-    outdated += [
-        comparison for comparison in comparisons if _has_other_decisions(storage, comparison)
-    ]
-    if outdated:
-        return [*states, State(packs_name, "waiting", f"for {outdated[0].table.table}")]
-    if recipe.hold_out:
-        held_out = held_out_table(recipe)
-        states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
-        if states[-1].state != "done":
-            return [*states, State(packs_name, "waiting", f"for {held_out.table}")]
-
-    token_records = [comparison.record for comparison in tokens if comparison.record is not None]
-    packs_spec = pack_table(recipe, *token_records)
-    packs = stored(storage, packs_spec)
-    packs_state = state_of(storage, Comparison(packs_spec, packs))
-    if packs is not None and packs_state.state == "done" and packs.metadata.get("num_outdated"):
-        kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
-        if packs.metadata.get("num_displaced"):
-            kept = f"{packs.metadata['num_displaced']:,} documents that resampling has displaced"
-        packs_state = packs_state._replace(reason=f"{packs_state.reason}, with {kept}")
-    states.append(packs_state)
-
-    if recipe.hold_out:
-        validation = validation_packs(recipe.validation_name, packs_spec)
-        record = stored(storage, validation)
-        if record is not None or not is_empty(storage, validation):
-            states.append(state_of(storage, Comparison(validation, record)))
-    if recipe.train is not None and packs is not None:
-        states.append(train_state(recipe, packs))
+    packs_table = Tables.PACKS.of(recipe.tokens_name)
+    if dry_run.waits_for:
+        return [*states, State(packs_table, "waiting", f"for {dry_run.waits_for}")]
+    for comparison in dry_run.comparisons:
+        if comparison.table.table == packs_table and comparison.record and recipe.train is not None:
+            states.append(train_state(recipe, comparison.record))
     return states
+
+
+def _describe_kept_documents(packs: TableRecord) -> str:
+    """Return a remark on the outdated documents that up-to-date packs keep, or ""."""
+    if not packs.metadata.get("num_outdated"):
+        return ""
+    if packs.metadata.get("num_displaced"):
+        return f", with {packs.metadata['num_displaced']:,} documents that resampling has displaced"
+    return f", with {packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"

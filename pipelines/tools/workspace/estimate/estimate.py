@@ -41,10 +41,8 @@ from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.engine.unit_types import Summary, count_computed
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, curate, require_pools
-from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
-from nextscale.pipelines.stages.pack.pack import pack_table
+from nextscale.pipelines.run import check, require_pools, run_dag, select_steps
+from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.pack.spec import PackPhase
 from nextscale.pipelines.stages.score.fitted.fitted_table import FittedTable
 from nextscale.pipelines.tools.workspace.estimate import at_scale
@@ -316,16 +314,15 @@ def _run_sample(recipe: Recipe, sample: Sample, answers_in: Storage) -> list[Pha
             add_estimate(scale_table(storage, record, sample))
         return record
 
-    # `curate` calls `run` for each table, which fills `phases`.
-    documents = curate(recipe, run)
-    if recipe.tokenize is not None:
-        calibrate_tokenizer(recipe, documents)
-        tokens = update_tokens(recipe, documents, run)
-        if recipe.pack is not None:
-            try:
-                run(recipe.storage, pack_table(recipe, *tokens))
-            except ConfigError as error:
-                logger.warning(f"  the sample cannot be packed: {error}")
+    # The DAG calls `run` for each table, which fills `phases`. A sample needs no validation split.
+    steps = select_steps(recipe, None)
+    try:
+        run_dag(Run(replace(recipe, hold_out=0, hold_out_by=None), run, steps=steps))
+    except ConfigError as error:
+        is_tokenized = any(Tables.TOKENS.includes(estimate.table) for estimate in phases)
+        if not is_tokenized:
+            raise
+        logger.warning(f"  the sample cannot be packed: {error}")
     return phases
 
 

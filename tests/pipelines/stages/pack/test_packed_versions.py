@@ -22,14 +22,14 @@ from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.stages.build_documents.write_documents import update_held_out
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.stages.pack import packed_versions
 from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
-from nextscale.pipelines.stages.pack.pack import pack_table
+from nextscale.pipelines.stages.pack.held_out import held_out_table
 from nextscale.pipelines.stages.pack.purge_packs import pack_folders, purge_packs
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
+from tests.pipelines.projects import stored_pack_table
 
 TABLE = "packs/texts"
 
@@ -265,9 +265,10 @@ def test_packed_texts_are_removed_if_new_duplicates_are_held_out(tmp_path, read_
         tree |= {"duplicates": {"near_text": {}}, "decide": {"rules": []}, "hold_out": 0.3}
         recipe = build_recipe(tree | {"tokenize": {}, "pack": {"outdated": "remove"}})
         documents = curate(recipe)
-        update_held_out(recipe, documents, materialize)
+        if recipe.hold_out:
+            materialize(recipe.storage, held_out_table(recipe))
         [tokens] = [materialize(recipe.storage, p) for p in token_phases(recipe, documents)]
-        table = pack_table(recipe, tokens).materialize(recipe.storage).table
+        table = stored_pack_table(recipe, tokens).materialize(recipe.storage).table
         packs = open_packs(recipe.storage.path(table))
         return sorted(d.doc_id for n in range(len(packs)) for d in read_pack(packs, n).documents)
 

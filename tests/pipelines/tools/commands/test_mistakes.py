@@ -165,7 +165,7 @@ def test_other_programs_see_new_decisions_if_a_later_step_is_refused(monkeypatch
 
     # This step runs after the decisions have been written.
     stage = "nextscale.pipelines.stages.build_documents.write_documents"
-    monkeypatch.setattr(f"{stage}.update_held_out", refuse)
+    monkeypatch.setattr(f"{stage}._hold_out", refuse)
     assert main(["curate", "decide.rules=[{name: rocket, keep: key = 'rocket.jpg'}]"]) == 2
     # The rule keeps one of the two images.
     statuses = pd.read_parquet("workspace/images/decisions/images")["status"]

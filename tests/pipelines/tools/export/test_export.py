@@ -12,7 +12,7 @@ from PIL import Image
 
 import nextscale
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.stages.build_documents.write_documents import update_held_out
+from nextscale.pipelines.stages.pack.held_out import held_out_table
 from nextscale.pipelines.tools.commands.cli import main
 
 SIZES = [(120, 80), (80, 120), (90, 90)]
@@ -45,7 +45,9 @@ def curate(tmp_path, monkeypatch, photos, curate_here):
                 values = {"caption": f"A cup, number {n}.", "license": "CC0"}
                 Path(f"images/{n:02}.json").write_text(json.dumps(values))
         recipe = nextscale.load_recipe("photos.yaml")
-        update_held_out(recipe, curate_here(recipe), materialize)
+        curate_here(recipe)
+        if recipe.hold_out:
+            materialize(recipe.storage, held_out_table(recipe))
         query = "SELECT caption, repeats FROM decisions JOIN samples USING (sample_id)"
         return +Counter(dict(nextscale.connect(recipe).sql(query).fetchall()))
 

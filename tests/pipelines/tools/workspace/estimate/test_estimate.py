@@ -23,7 +23,6 @@ from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.estimate.estimate import (
     VLM_NUMBERS,
@@ -34,6 +33,7 @@ from nextscale.pipelines.tools.workspace.estimate.estimate import (
     value_range,
 )
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
+from tests.pipelines.projects import stored_pack_table
 
 
 @pytest.mark.integration
@@ -197,7 +197,7 @@ def test_estimated_s3_requests_are_close_to_the_requests_of_a_real_run(
         phases, _ = estimate(recipe, 20)
         monkeypatch.setattr(S3Client, "_call_s3", count)
         tokens = [run(recipe.storage, p) for p in token_phases(recipe, curate(recipe, run))]
-        run(recipe.storage, pack_table(recipe, *tokens))
+        run(recipe.storage, stored_pack_table(recipe, *tokens))
 
     # Element 0 is the point estimate. It may be off by 20% in total, and by 25% or 50 requests for
     # a single table.

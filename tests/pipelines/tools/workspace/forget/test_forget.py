@@ -24,7 +24,6 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.pages.html import render, write_page
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
@@ -33,7 +32,7 @@ from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pending, select_samples
 from nextscale.pipelines.tools.workspace.verify import find_errors, load_phase
 from tests.pipelines.conftest import stored_mixture
-from tests.pipelines.projects import index_clips
+from tests.pipelines.projects import index_clips, stored_pack_table
 
 ANNA = "key LIKE 'anna/%'"
 FORGET = ["forget", "--keep-copies"]  # Ben's near-duplicate stays.
@@ -83,7 +82,7 @@ def update(recipe_file):
         before = set(recipe.storage.names("runs"))
         documents = curate(recipe)
         tokens = [materialize(recipe.storage, phase) for phase in token_phases(recipe, documents)]
-        materialize(recipe.storage, pack_table(recipe, *tokens))
+        materialize(recipe.storage, stored_pack_table(recipe, *tokens))
         write_catalog(recipe.storage)
         new = set(recipe.storage.names("runs")) - before
         records = [recipe.storage.read_json(f"runs/{name}") for name in new]
