@@ -227,9 +227,9 @@ def test_a_detected_face_is_blurred_in_documents_packs_and_exports(write_module,
     recipe = save_recipe("pool", **sections, **PACKS)
     printed = command("pack", recipe, status=2)
     assert "1 packed documents were since" in printed
-    assert re.search(r"tokens/pool-256 .* 1 reused|tokens/pool-256 +1 rows", printed), printed
+    assert select("SELECT rows_computed FROM runs WHERE \"table\" = 'tokens/pool-256'") == [1, 2]
     command("pack", recipe, "pack.outdated=rebuild")
-    assert "documents/pool " not in command("pack", recipe)
+    assert re.search("documents/pool +up to date", command("pack", recipe))
 
     changed = document_images()
     assert changed["colours.png"] == plain["colours.png"]

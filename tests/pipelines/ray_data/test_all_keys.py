@@ -89,11 +89,12 @@ CLIP_CASES = [
         | {"sharpest_within_s": 0, "min_candidates": 4, "max_candidates": 6, "max_frames": 3}
         | {"min_frames": 1, "min_change": 0.02, "across_cuts": True, "dis_first": False}
         | {"rule": {"rule": "paper"}, "limit_s": 99},
-        "transitions": REQUEST | {"prompt": "After {caption|nothing}?", "language": "en"},
+        "transitions": REQUEST | {"prompt": "After {caption|nothing}?", "max_value_characters": 99},
     },
     {
         "frames": FRAMES,
-        "transitions": {"between_frames": False, "caption_prompt": "Say.", "caption_frames": 2},
+        "transitions": {"between_frames": False, "caption_prompt": "Say.", "caption_frames": 2}
+        | {"language": "en"},
         "caption": "",
     },
 ]
@@ -143,13 +144,16 @@ def test_a_key_that_only_recipes_have_is_refused(section, key, value):
 
 
 @pytest.fixture
-def server(tmp_path, monkeypatch):
-    """A server whose answer depends on the whole request. It refuses a fifth of them."""
+def server(tmp_path, monkeypatch, request):
+    """A server whose answer depends on the whole request. It refuses a fifth of the images."""
     monkeypatch.chdir(tmp_path)
+    is_for_clips = "photos" in request.fixturenames
 
     def respond(request):
+        if is_for_clips:  # A recipe knows frames by their video, which gives them other seeds.
+            request = request | {"seed": None}
         number = int(hashlib.md5(json.dumps(request, sort_keys=True).encode()).hexdigest()[:6], 16)
-        is_refused = number % 5 == 0 and "First frame" not in json.dumps(request)
+        is_refused = number % 5 == 0 and not is_for_clips
         text = "I'm sorry, I can't help." if is_refused else f"A scene shows the number {number}."
         return 200, completion(text)
 
@@ -163,7 +167,7 @@ def images(server):
     captions = [
         ["<__dj__image> Colours in a cafÃ©. <|__dj__eoc|>"],
         ["The first of two captions.", "<b>Markup</b>", "Das ist die zweite Beschreibung davon."],
-        ["A thing at <box>(100,200),(300,400)</box> among the colours."],
+        ["A thing at [0.10, 0.20, 0.50, 0.60] among the colours."],
         ["IMG_0001.JPG"],
         ["A lost \ufffd character."],
         [],
@@ -227,6 +231,7 @@ def test_resampling_and_packing_give_the_same_shards(case, images):
         {"kind": "parquet", "key_column": "key"},
         "pack",
         decide={"balance": balance},
+        captions={"rules": RULES},
         tokenize={"operator": {"precision": "fp32"}},
         pack=pack,
     )
@@ -253,4 +258,6 @@ def test_clips_give_the_same_documents(case, photos, server):
         nextscale.add_ids(LocalDataset(rows), "name"), CODES, **case["frames"]
     )
     rows = nextscale.recaption_clips(rows, **transitions)
-    assert_same_documents(nextscale.build_clip_documents(rows).rows)
+    documents = nextscale.build_clip_documents(rows).rows
+    assert "A scene shows" in str(documents["segments"].to_pylist())
+    assert_same_documents(documents)

@@ -58,7 +58,7 @@ def test_the_chain_for_images_writes_the_shards_of_a_recipe(
     expected = run_recipe(
         tmp_path / "recipe",
         {"kind": "folder", "path": str(tmp_path / "photos")},
-        **SMALL | {"documents": {"level": 64, "inversion": 0.5}},
+        **SMALL | {"documents": {"level": 64, "inversion": 0.5, "inversion_seed": 1}},
         scores=[{"name": "scores", "operators": ["clarity"]}],
         decide={"balance": balance},
         captions={"operator": server},
@@ -67,7 +67,7 @@ def test_the_chain_for_images_writes_the_shards_of_a_recipe(
     rows = ray.data.from_arrow(files_of(tmp_path / "photos")).repartition(3)
     rows = nextscale.score_images(nextscale.add_ids(rows, "name"), ["clarity"])
     rows = nextscale.recaption_images(nextscale.resample(rows, balance), server)
-    rows = nextscale.build_image_documents(rows, CODES, {"inversion": 0.5})
+    rows = nextscale.build_image_documents(rows, CODES, inversion=0.5, inversion_seed=1)
     written = nextscale.write_packs(nextscale.extract_codes(rows, CODES), tmp_path / "ray", CODES)
 
     # Two of three JPEGs and two of three PNGs stay. The broken file keeps its first error.
@@ -281,7 +281,7 @@ def tokenize(ids, texts=None):
 
 @pytest.mark.usefixtures("ray_session")
 def test_write_packs_counts_all_rows_that_it_leaves_out(tmp_path):
-    long_text = ["A long text. " * 200]
+    long_text = [" ".join(f"Word {number}." for number in range(300))]
     blocks = [
         tokenize(ids) for ids in (["a", "b", "a"], ["b", "c"], ["b", "c"], ["c"], [None, "d"])
     ]

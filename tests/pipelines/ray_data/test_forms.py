@@ -56,6 +56,11 @@ def read_parquet(files):
 
 
 def read_tar(**options):
+    if not options:  # Ray's own decoder cannot read a shard with several extensions of images.
+        with tarfile.open("0.tar", "w") as tar:
+            for number, name in enumerate(NAMES):
+                tar.add(f"pool/{name}", f"{number}.jpg")
+                tar.add(f"pool/{number}.txt", f"{number}.txt")
     return nextscale.add_ids(ray.data.read_webdataset(str(Path("0.tar").resolve()), **options))
 
 
