@@ -31,9 +31,9 @@ from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
 from nextscale.infra.schema import column, digest
 
 if TYPE_CHECKING:
-    from builtins import property as default
-
     from nextscale.operators.models.image_features import ImageFeatures
+
+    default = property
 else:
 
     class default:  # noqa: N801

@@ -1,6 +1,6 @@
 """Score images with any image classifier from Hugging Face transformers."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -36,7 +36,7 @@ class ImageClassifier(ImageModel):
 
     # Maps each new column to one or more of the model's classes, such as
     # {nsfw: [porn, hentai], nsfw_sexy: sexy}.
-    columns: dict[str, str | tuple[str, ...]] = field()  # type: ignore[misc]
+    columns: dict[str, str | tuple[str, ...]]
 
     def __post_init__(self) -> None:
         if not self.columns:

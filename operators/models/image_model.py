@@ -19,7 +19,7 @@ from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, default
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -40,8 +40,6 @@ class ImageModel(Operator, ABC):
     packages: ClassVar[tuple[str, ...]] = ("torch",)
     # The model and its revision are already covered by `identity`.
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision", "batch_rows", "device")
-    # The names of the scores, in the order of the network's outputs.
-    columns: ClassVar[Collection[str]] = ()
     # Whether the network keeps no state. Small runs then use all cores without Ray.
     is_thread_safe: ClassVar[bool] = False
 
@@ -59,6 +57,11 @@ class ImageModel(Operator, ABC):
             raise ConfigError(f'`columns` is {self.columns!r}: name the scores, as in ("quality",)')
         check_range(self, ("batch_rows",), 1)
         check_device(self.device, allow_mps=True)
+
+    @default
+    def columns(self) -> Collection[str]:
+        """The names of the scores, in the order of the network's outputs."""
+        return ()
 
     @abstractmethod
     def to_input(self, image: Pixels) -> ArrayLike:
