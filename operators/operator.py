@@ -17,9 +17,9 @@ built-in operators follow these rules:
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, runtime_checkable
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,8 +31,6 @@ from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
 from nextscale.infra.schema import column, digest
 
 if TYPE_CHECKING:
-    from nextscale.operators.models.image_features import ImageFeatures
-
     default = property
 else:
 
@@ -49,7 +47,6 @@ else:
             return self._compute(instance)
 
 
-T = TypeVar("T")
 Code = type | Callable[..., Any]
 
 # Documents are built from the source, so a score operator's changes to these would be lost.
@@ -98,8 +95,8 @@ class Operator:
         return ()
 
     @default
-    def encoder(self) -> "ImageFeatures | None":
-        """The image encoder whose features the operator reads. Equal encoders only run once."""
+    def encoder(self) -> Any:
+        """The `ImageFeatures` whose column the operator reads. Equal encoders only run once."""
         return None
 
     @default
@@ -204,7 +201,7 @@ class Operator:
     def prepare(self) -> None:
         """Download and check the operator's models. Runs on each node before the operator does."""
 
-    def takes_encoder(self, encoder: "ImageFeatures", /) -> bool:
+    def takes_encoder(self, encoder: Any, /) -> bool:
         """Return whether a field ``encoder`` that is None receives this encoder of the recipe."""
         return True
 
@@ -297,20 +294,6 @@ def _check_device_of(operator: Any) -> None:
             choose_device("mps", allow_mps=True)
 
 
-def has_encoder_field(operator: Operator) -> bool:
-    """Return whether a recipe may give an operator its encoder."""
-    return is_dataclass(operator) and "encoder" in {field.name for field in fields(operator)}
-
-
-def use_encoder(operator: T, encoder: "ImageFeatures | None") -> T:
-    """Return the operator with the recipe's ``encoder``, unless it has its own or takes none."""
-    if not isinstance(operator, Operator) or not has_encoder_field(operator):
-        return operator
-    if encoder and operator.takes_encoder(encoder):
-        return replace(operator, encoder=operator.encoder or encoder)  # type: ignore[type-var]
-    return operator
-
-
 def is_custom(operator: Operator) -> bool:
     """Return whether the operator runs a user's class or function instead of built-in code."""
     return not is_built_in(type(operator)) or isinstance(operator, FunctionOperator)
@@ -325,24 +308,6 @@ def code_of(operators: Iterable[Operator]) -> Iterator[Code]:
 def needs_device(operator: Operator) -> bool | None:
     """Return whether an operator should get a GPU, or None to leave this to its pool's settings."""
     return None if operator.needs_device and operator.device == "cpu" else operator.needs_device
-
-
-def encoders_of(operators: Iterable[Operator]) -> "tuple[ImageFeatures, ...]":
-    """Return the distinct image encoders that the operators need.
-
-    If encoders differ only in device or batch size, the first one is used.
-    """
-    encoders: dict[str, ImageFeatures] = {}
-    for operator in operators:
-        if operator.encoder:
-            encoders.setdefault(operator.encoder.column, operator.encoder)
-    return tuple(encoders.values())
-
-
-def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
-    """Return the operators, preceded by the distinct image encoders whose features they read."""
-    operators = tuple(operators)
-    return (*encoders_of(operators), *operators)
 
 
 @dataclass(frozen=True)

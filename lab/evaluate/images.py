@@ -21,16 +21,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.lab.reinforce.reward_operators import RewardOperators
+from nextscale.operators.encoders import use_encoder, with_encoders
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.operator import (
-    apply,
-    is_custom,
-    needs_device,
-    prepare_operators,
-    use_encoder,
-    with_encoders,
-)
+from nextscale.operators.operator import apply, is_custom, needs_device, prepare_operators
 from nextscale.pipelines.engine.table import load_input
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.tokenize_offline.codes import read_stored

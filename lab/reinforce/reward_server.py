@@ -23,7 +23,8 @@ from nextscale.infra.config import load as load_config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.lab.reinforce.reward_operators import RewardOperators
-from nextscale.operators.operator import prepare_operators, with_encoders
+from nextscale.operators.encoders import with_encoders
+from nextscale.operators.operator import prepare_operators
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.tools.pages.server import listen
 

@@ -17,17 +17,16 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
+from nextscale.operators.encoders import has_encoder_field, with_encoders
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import (
     Operator,
     apply,
-    has_encoder_field,
     is_custom,
     name_of,
     needs_device,
     preprocess,
-    with_encoders,
 )
 
 _SKIPPED = {
@@ -124,7 +123,7 @@ class FrameScores(Operator):
                 )
 
     @property
-    def encoder(self) -> FrameEncoder | None:  # type: ignore[override]
+    def encoder(self) -> FrameEncoder | None:
         """The image encoder that the operator needs, to run before this operator."""
         encoder = self.operator.encoder
         return None if encoder is None else FrameEncoder(encoder, self._images)

@@ -8,7 +8,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.providers import provider_of
 from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.record_format import read_workspace_format
-from nextscale.operators.operator import Operator, with_encoders
+from nextscale.operators.encoders import with_encoders
+from nextscale.operators.operator import Operator
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe

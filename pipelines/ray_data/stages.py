@@ -26,8 +26,9 @@ from nextscale.infra.schema import (
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
+from nextscale.operators.encoders import with_encoders
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.operator import Operator, with_encoders
+from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.caption import Caption

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Literal
 from nextscale.infra.config import check_range
 from nextscale.infra.draws import Purpose
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.encoders import use_encoder, with_encoders
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
 from nextscale.operators.image.clarity import Clarity
@@ -20,7 +21,7 @@ from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.source_text_similarity import SourceTextSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.image.transform import Transform
-from nextscale.operators.operator import Code, Operator, use_encoder, with_encoders
+from nextscale.operators.operator import Code, Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool

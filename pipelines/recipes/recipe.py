@@ -38,6 +38,7 @@ from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.inner_references import InnerReferences
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.embeddings.stored_features import StoredFeatures
+from nextscale.operators.encoders import encoders_of, use_encoder, with_encoders
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
@@ -51,10 +52,7 @@ from nextscale.operators.operator import (
     Operator,
     check_declaration,
     code_of,
-    encoders_of,
     name_of,
-    use_encoder,
-    with_encoders,
 )
 from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.generate_images import GenerateImages

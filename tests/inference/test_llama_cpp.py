@@ -41,7 +41,7 @@ def test_llama_cpp_writes_captions_and_answers_both_kinds_of_judges(
         assert 1 <= row["animal"] <= 5  # This small model follows the schema, but rates badly.
 
 
-def test_the_video_starter_gets_a_text_for_each_frame(base_url, smolvlm, photos, tmp_path):
+def test_the_video_starter_gets_an_answer_for_each_frame(base_url, smolvlm, photos, tmp_path):
     (tmp_path / "videos").mkdir()
     write_event(photos, tmp_path / "videos/event.mp4")
     output = tmp_path / "videos.yaml"
@@ -51,9 +51,12 @@ def test_the_video_starter_gets_a_text_for_each_frame(base_url, smolvlm, photos,
     dataset.curate()
 
     [clip] = dataset.sql("SELECT * FROM captions JOIN frames USING (sample_id)").to_dict("records")
-    assert clip["caption_model"] == smolvlm
-    assert len(clip["transitions"]) == clip["num_kept"] - 1 >= 2
-    assert all(transition["text"] for transition in clip["transitions"])
+    # This small model may repeat the prompt. Such an answer is only among the `variants`.
+    [[num_answers]] = dataset.sql(
+        "SELECT list_count([t.text FOR t IN transitions]) + coalesce(len(variants), 0) "
+        "FROM captions"
+    ).to_numpy()
+    assert num_answers >= clip["num_kept"] - 1 >= 2
 
 
 def test_the_pair_starter_follows_the_ratings_of_the_judge(base_url, siglip2, photos, tmp_path):

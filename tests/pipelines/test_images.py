@@ -235,7 +235,7 @@ def test_a_prompt_may_only_name_scores_that_an_operator_writes(
     caption = Caption(engine="vllm", model="m", prompt="It reads {ocr_text}.")
     recipe = make_recipe(tmp_path, photos, captions=Captions(operator=caption))
     with pytest.raises(
-        ConfigError, match="a prompt names `ocr_text`, which no operator of `scores`"
+        ConfigError, match="transcription names `ocr_text`, which no operator of `scores`"
     ):
         check_rules(recipe)
 

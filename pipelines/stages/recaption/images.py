@@ -15,8 +15,9 @@ from nextscale.infra.tables.answer_files import has_former_answers
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
+from nextscale.operators.encoders import encoders_of
 from nextscale.operators.image.probe import Probe
-from nextscale.operators.operator import Operator, encoders_of
+from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.columns import (
     EMBEDDING,

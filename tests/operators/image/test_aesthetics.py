@@ -15,10 +15,10 @@ from PIL import Image
 from benchmarks.aesthetics import reduce_to_256, shuffle_tiles
 from nextscale.infra.image.pixels import Pixels, decode, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
+from nextscale.operators.encoders import use_encoder
 from nextscale.operators.image.aesthetics import Aesthetics, load_head
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import SIGLIP2
-from nextscale.operators.operator import use_encoder
 
 
 def table(images: list[Pixels | None]) -> pa.Table:

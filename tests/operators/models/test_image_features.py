@@ -15,12 +15,12 @@ from safetensors.torch import save_file
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.infra.tables.records import canonical
+from nextscale.operators.encoders import with_encoders
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures, features_of
-from nextscale.operators.operator import with_encoders
 from nextscale.pipelines.engine.phase_spec import is_transient
 
 

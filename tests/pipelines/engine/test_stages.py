@@ -20,6 +20,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import CORRECTED, ERROR_TYPE
 from nextscale.infra.tables.records import run_of
 from nextscale.infra.video.frames import Frame, to_frames
+from nextscale.operators.encoders import with_encoders
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.frame_scores import FrameScores
@@ -28,7 +29,7 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.operator import FunctionOperator, Operator, with_encoders
+from nextscale.operators.operator import FunctionOperator, Operator
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.video.frame_selection import FrameSelection

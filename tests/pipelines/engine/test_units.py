@@ -20,6 +20,7 @@ from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.pool import Pool, RunCosts
 from nextscale.pipelines.engine.session import lazy_session
+from nextscale.pipelines.engine.unit_types import new_unit
 from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.engine.workers import UnitWorker
 from tests.pipelines.engine.test_resume import Hash, computed, content, make_phase
@@ -79,8 +80,7 @@ def test_a_run_resumes_from_units_of_any_size(phase, tmp_path):
     worker = UnitWorker(make_job(storage, phase))
     with worker.settings:
         for start, num_rows in [(2, 3), (3, 1), (9, 2)]:  # They overlap, and leave gaps.
-            unit = {"part": 0, "start": start, "num_rows": num_rows, "batch_rows": 2}
-            worker.run_unit(unit | {"is_only": False})
+            worker.run_unit(new_unit(0, start, num_rows, batch_rows=2))
     costs = RunCosts()
     run_phase(storage, replace(phase, pool=Pool(unit_rows=3)), costs=costs)
 

@@ -24,8 +24,9 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.embeddings.inner_embeddings import EMBEDDINGS, PLACES, InnerEmbeddings
+from nextscale.operators.encoders import with_encoders
 from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.operators.operator import apply, with_encoders
+from nextscale.operators.operator import apply
 from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
