@@ -80,11 +80,11 @@ class Model(ImageModel):
         return resize_crop(image, 224, 224)[0]
 
     def load(self, device):
-        return None
+        return time.sleep
 
     def score(self, network, inputs):
         started_s = time.time()
-        time.sleep(self.device_s * len(inputs))
+        network(self.device_s * len(inputs))
         with open(self.log, "a") as file:
             file.write(f"{started_s} {time.time()}\n")
         return inputs[:, 0, 0, 0]

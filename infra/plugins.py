@@ -24,6 +24,7 @@ from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.loaded_code import require_current, source_of
 
 PROJECT = "nextscale"
+_CALLERS = (PROJECT, "torch", "numpy", "concurrent")  # These call custom code, or use its results.
 
 
 @dataclass(frozen=True)
@@ -173,7 +174,7 @@ def wrap_error(name: str, error: Exception) -> PluginError:
     locations = [
         (frame.f_code.co_filename, line)
         for frame, line in traceback.walk_tb(error.__traceback__)
-        if frame.f_globals["__name__"].partition(".")[0] != PROJECT
+        if frame.f_globals["__name__"].partition(".")[0] not in _CALLERS
     ]
     place = ""
     if locations:

@@ -195,7 +195,10 @@ class Operator:
         raise NotImplementedError("define `__call__`, or `preprocess` and `infer`")
 
     def postprocess(self, batch: pa.Table, outputs: Any, /) -> pa.Table:
-        """Return the batch with the new columns, given the ``outputs`` of `infer`. Runs on CPUs."""
+        """Return the batch with the new columns, given the ``outputs`` of `infer`.
+
+        This runs on CPUs. As in `infer`, the batch may lack the media.
+        """
         return outputs
 
     def prepare(self) -> None:
@@ -230,6 +233,7 @@ def _derive(class_: type) -> type:
         "__module__": class_.__module__,
         "__qualname__": class_.__qualname__,
         "__reduce__": lambda operator: (_restore, (class_, vars(operator))),
+        "__wrapped__": class_,
         "code": (class_,),
     }
     return type(class_.__name__, (class_, Operator), namespace)

@@ -370,7 +370,7 @@ def _describe_dataclass(value: Any, *, with_defaults: bool) -> dict[str, Any]:
         if item is not None:
             described[attribute] = item
 
-    class_ = type(value)
+    class_ = vars(type(value)).get("__wrapped__", type(value))  # See `with_defaults` of operators.
     if is_built_in(class_):
         described["class"] = class_.__name__
     else:

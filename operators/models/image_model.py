@@ -1,12 +1,14 @@
 """The base class of operators that score each image with one network."""
 
+import os
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
+import numpy as np
 import pyarrow as pa
 from numpy.typing import ArrayLike
 
@@ -108,12 +110,14 @@ class ImageModel(Operator, ABC):
 
     @property
     def _files(self) -> list[Path]:
-        """The files of a local model. Hidden ones and Python's caches change without the model."""
+        """The files of a local model, without the caches that change although it does not."""
         if self.path.is_file():
             return [self.path]
-        paths = (path.relative_to(self.path) for path in sorted(self.path.rglob("*")))
-        visible = (path for path in paths if not any(part[0] in "._" for part in path.parts[:-1]))
-        return [self.path / path for path in visible if (self.path / path).is_file()]
+        files = []
+        for folder, subfolders, names in os.walk(self.path, followlinks=True):
+            subfolders[:] = [name for name in subfolders if not name.startswith((".", "__pycache"))]
+            files += [Path(folder, name) for name in names]
+        return sorted(filter(Path.is_file, files))
 
     @property
     def writes(self) -> pa.Schema:
@@ -124,7 +128,13 @@ class ImageModel(Operator, ABC):
         self.checkpoint.download()
 
     def preprocess(self, batch: pa.Table) -> Inputs:
-        return prepare_rows(self.to_input, images_of(batch))
+        return prepare_rows(self._to_array, images_of(batch))
+
+    def _to_array(self, image: Pixels) -> ArrayLike:
+        result = self.to_input(image)
+        if result is None or isinstance(result, Mapping):
+            raise TypeError(f"`to_input` has returned {type(result).__name__}: return one array")
+        return result
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         rows = run_fixed(
@@ -140,7 +150,14 @@ class ImageModel(Operator, ABC):
         return partial(self._score_columns, network)
 
     def _score_columns(self, network: Any, inputs: "Tensor") -> "Tensor":
-        scores = self.score(network, inputs)
+        import torch
+
+        result = self.score(network, inputs)
+        if not isinstance(result, torch.Tensor | np.ndarray):
+            raise TypeError(
+                f"the scores are {type(result).__name__}: define `score`, and return one tensor"
+            )
+        scores = torch.as_tensor(result)
         expected = (len(inputs), len(self.columns))
         if tuple(scores.reshape(len(scores), -1).shape) != expected:
             raise ValueError(
@@ -165,4 +182,6 @@ def _load(key: _CacheKey, _path: Path, device: str) -> Any:
     import torch
 
     network = key.model.load(device)
+    if network is None or isinstance(network, Mapping):
+        raise TypeError("`load` has returned no network: create one, and load its weights")
     return network.to(device).eval() if isinstance(network, torch.nn.Module) else network

@@ -126,6 +126,24 @@ def has_objects(type_: pa.DataType) -> bool:
     return isinstance(type_, pa.BaseExtensionType)
 
 
+def is_empty(values: Column) -> bool:
+    """Return whether a column has no value. NumPy and pandas turn such a column into NaN."""
+    if pa.types.is_floating(values.type):
+        return pc.all(pc.is_null(values, nan_is_null=True), min_count=0).as_py()
+    return values.null_count == len(values)
+
+
+def schema_of(batch: pa.Table) -> pa.Schema:
+    """Return a batch's schema, with the type null for the floats that only stand for nulls."""
+    types = (
+        pa.null()
+        if len(values) and pa.types.is_floating(values.type) and is_empty(values)
+        else values.type
+        for values in batch.columns
+    )
+    return pa.schema(zip(batch.column_names, types, strict=True))
+
+
 def restore(values: Column, type_: pa.DataType | None = None) -> Column:
     """Return a column with plain Arrow values, of the given type if there is one.
 
@@ -135,7 +153,7 @@ def restore(values: Column, type_: pa.DataType | None = None) -> Column:
         return values
     if type_ == pa.uint64() and pa.types.is_string(values.type):
         return pa.array([int(text, 16) if text else None for text in values.to_pylist()], type_)
-    if values.null_count == len(values) and type_ is not None:
+    if type_ is not None and is_empty(values):
         return pa.nulls(len(values), type_)
     if has_objects(values.type) or (type_ is not None and pa.types.is_nested(type_)):
         return pa.array([_to_plain(value, type_) for value in values.to_pylist()], type_)
@@ -178,18 +196,23 @@ def find_image_columns(names: Collection[str]) -> list[str]:
 def append_image_files(images: pa.Table, rows: pa.Table, folder: str) -> pa.Table:
     """Append the column ``bytes``, with the first image that each row has in any of ``images``."""
     errors = rows["error"].to_pylist()
-    files = pc.coalesce(*(to_image_files(values, errors, folder) for values in images.columns))
+    files = pc.coalesce(
+        *(to_image_files(images, name, errors, folder) for name in images.column_names)
+    )
     return append_results(rows, pa.schema([]), {}, errors).append_column(
         "bytes", files.fill_null(b"")
     )
 
 
-def to_image_files(values: Column, errors: Errors, folder: str) -> Column:
+def to_image_files(batch: pa.Table, name: str, errors: Errors, folder: str) -> Column:
     """Return the file of each image, or null. An unreadable one gets an entry in ``errors``.
 
-    ``values`` has files, decoded pixels, or structs of ``bytes`` and ``path`` as from Hugging Face.
+    The column has files, decoded pixels, or structs of ``bytes`` and ``path`` as from Hugging Face.
     Relative paths start in ``folder``.
     """
+    values = batch[name]
+    if is_empty(values):
+        return pa.nulls(len(values), pa.large_binary())
     if pa.types.is_struct(values.type):
         files = pc.struct_field(values, "bytes")
         if files.null_count == values.null_count or "path" not in values.type.names:
@@ -201,7 +224,7 @@ def to_image_files(values: Column, errors: Errors, folder: str) -> Column:
         if isinstance(value, Mapping):
             return value["bytes"] or _read_file(value.get("path"), folder)
         is_file = value is None or isinstance(value, bytes)
-        return value if is_file else _encode_pixels(value)
+        return value if is_file else _encode_pixels(value, has_alpha=name in ("png", "webp"))
 
     return pa.array(compute_rows(errors, "probe", values.to_pylist(), to_file), pa.large_binary())
 
@@ -216,8 +239,11 @@ def _read_file(path: str | None, folder: str) -> bytes | None:
         raise DecodeError("missing_file", f"{path} cannot be read: {error}") from None
 
 
-def _encode_pixels(image: Any) -> bytes | None:
-    """Return a PIL image or an array [h, w] or [h, w, channels] as a lossless file."""
+def _encode_pixels(image: Any, *, has_alpha: bool) -> bytes | None:
+    """Return a PIL image or an array [h, w] or [h, w, channels] as a lossless file.
+
+    ``has_alpha`` means that a fourth channel cannot be the black of CMYK.
+    """
     from PIL import Image
 
     if isinstance(image, float):  # pandas has NaN for a missing value.
@@ -225,10 +251,17 @@ def _encode_pixels(image: Any) -> bytes | None:
     try:
         if not isinstance(image, Image.Image):
             pixels = np.asarray(image)
-            image = Image.fromarray(pixels[..., 0] if pixels.shape[2:] == (1,) else pixels)
+            # Next to colour images, Ray gives a grey one a further first axis.
+            if pixels.ndim == 3 and (pixels.shape[2] == 1 or pixels.shape[2] > 4):
+                pixels = pixels.squeeze(2 if pixels.shape[2] == 1 else 0)
+            if pixels.shape[2:] == (4,) and not has_alpha and pixels[..., 3].min() < 255:
+                raise ValueError('it may be CMYK or RGBA: read the files, or pass mode="RGB"')
+            image = Image.fromarray(pixels)
+        if image.mode in ("CMYK", "YCbCr"):
+            image = image.convert("RGB")
         image.save(file := io.BytesIO(), "PNG", compress_level=0)
     except (OSError, TypeError, ValueError) as error:
-        raise DecodeError("bad_pixels", f"the value is not an image: {error}") from None
+        raise DecodeError("bad_pixels", f"the pixels are unusable: {error}") from None
     return file.getvalue()
 
 

@@ -20,7 +20,13 @@ from nextscale.pipelines.decisions.balance import (
     prepare_quota,
     repeats_sql,
 )
-from nextscale.pipelines.ray_data.forms import check_columns, errors_of, known_schema
+from nextscale.pipelines.ray_data.forms import (
+    check_columns,
+    errors_of,
+    known_schema,
+    restore,
+    schema_of,
+)
 from nextscale.pipelines.ray_data.steps import worker_errors
 from nextscale.pipelines.stages.inputs import passes_gate
 
@@ -121,8 +127,8 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
 
 def _topics_of(batch: pa.Table, balance: Balance) -> pa.Table:
     """Return each row's topic and id. The topic is null for rows that cannot be resampled."""
-    check_columns("resample", batch.schema, ["sample_id", balance.by])
+    check_columns("resample", schema_of(batch), ["sample_id", balance.by])
     ids = batch["sample_id"].cast(pa.string())
     is_usable = pc.and_(errors_of(batch).is_null(), ids.is_valid())
-    topics = pc.if_else(is_usable, batch[balance.by].cast(pa.string()), None)
+    topics = pc.if_else(is_usable, restore(batch[balance.by], pa.string()), None)
     return pa.table([topics, ids], _TOPICS)

@@ -118,7 +118,7 @@ def _list_keys(batch: pa.Table, key: str | None, folder: str) -> list[Any]:
     is_image = pa.types.is_struct(values.type) and "bytes" in values.type.names
     if not (is_image or has_objects(values.type)):
         return values.to_pylist()
-    files = to_image_files(values, [None] * len(batch), folder).to_pylist()
+    files = to_image_files(batch, key or "path", [None] * len(batch), folder).to_pylist()
     return [hash_file(file) if file else None for file in files]
 
 

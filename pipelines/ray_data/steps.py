@@ -45,10 +45,12 @@ from nextscale.pipelines.ray_data.forms import (
     errors_of,
     family,
     find_image_columns,
+    is_empty,
     known_schema,
     read_column,
     require_columns,
     restore,
+    schema_of,
     survive_numpy,
     to_metadata,
 )
@@ -140,8 +142,9 @@ class Step:
         return _fail_forgotten(self.workspace, rows) if self.workspace else rows
 
     def _convert(self, batch: pa.Table) -> pa.Table:
-        media_columns = _find_media(self.name, batch.schema, self.media) if self.media else []
-        columns = self._read_inputs(batch)
+        schema = schema_of(batch)
+        media_columns = _find_media(self.name, schema, self.media) if self.media else []
+        columns = self._read_inputs(batch, schema)
         if ANSWERS_COLUMN in batch.column_names:
             columns[ANSWERS_COLUMN] = batch[ANSWERS_COLUMN]
         if self.workspace and "sample_id" in batch.column_names:  # Takedowns find answers by it.
@@ -153,7 +156,7 @@ class Step:
         rows = pa.table(own | columns)
         if self.media is None:
             return rows
-        has_crops = "crop" in batch.column_names and restore(batch["crop"]).null_count < len(batch)
+        has_crops = "crop" in batch.column_names and not is_empty(restore(batch["crop"]))
         if has_crops and not self.media.crop_bars and self.media.holds != "strings":
             raise ConfigError(
                 f"{self.name}: the column `crop` has values, but crop_bars is False: pass "
@@ -167,10 +170,10 @@ class Step:
         texts = [json.dumps({"text": text}).encode() for text in values.to_pylist()]
         return rows.append_column("bytes", pa.array(texts, pa.large_binary()))
 
-    def _read_inputs(self, batch: pa.Table) -> Columns:
+    def _read_inputs(self, batch: pa.Table, schema: pa.Schema) -> Columns:
         """Return ``error`` and the `inputs`, in the form that operators get in a recipe."""
         present = batch.column_names
-        check_columns(self.name, batch.schema, [])
+        check_columns(self.name, schema, [])
         columns = {"error": errors_of(batch)}
         if "caption" in self.inputs:
             name = find_caption_column(present)
@@ -191,7 +194,7 @@ class Step:
                 require_columns(self.name, batch.schema, [name])
                 columns[name] = as_texts(restore(batch[name]))
             else:
-                check_columns(self.name, batch.schema, [name], self.types)
+                check_columns(self.name, schema, [name], self.types)
                 columns[name] = read_column(self.name, batch, name, types.get(name))
         return columns | self.derive(batch, columns) if self.derive else columns
 

@@ -23,6 +23,7 @@ from nextscale.pipelines.ray_data.forms import (
     Column,
     Columns,
     has_objects,
+    is_empty,
     require_columns,
     restore,
 )
@@ -57,8 +58,8 @@ def read_captions(stage: str, batch: pa.Table, name: str | None, errors: Column)
     type_ = batch.schema.field(name).type
     if (
         pa.types.is_primitive(type_)
-        and not pa.types.is_null(type_)
-        and not _is_all_nan(batch[name])
+        and not (is_empty(batch[name]) and len(batch))
+        and type_ != pa.null()
     ):
         raise ConfigError(f"{stage}: the column `{name}` is {type_}: pass texts, or rename it")
     values = restore(batch[name]) if has_objects(type_) else batch[name]
@@ -133,11 +134,6 @@ def _usable_choices(texts: Column, variants: Column) -> Column:
         usable = by_number.get(number, ())
         choices.append(usable if any(item["text"] == text for item in usable) else None)
     return pa.array(choices, TEXT_CHOICES)
-
-
-def _is_all_nan(values: Column) -> bool:
-    """Return whether a column has no value, as pandas writes it for a block without texts."""
-    return pa.types.is_floating(values.type) and restore(values).null_count == len(values)
 
 
 def _clean(name: str, value: Any) -> Row:

@@ -39,6 +39,7 @@ from nextscale.pipelines.ray_data.forms import (
     known_schema,
     read_column,
     restore,
+    schema_of,
 )
 from nextscale.pipelines.ray_data.stages import DEFAULT_NAME, Settings, identify_codes
 from nextscale.pipelines.ray_data.steps import worker_errors
@@ -215,7 +216,7 @@ def _write_tokens(
 
 def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> _Counts:
     """Write the valid rows of a block as a part."""
-    check_columns("write_packs", batch.schema, _COLUMNS, TOKENS)
+    check_columns("write_packs", schema_of(batch), _COLUMNS, TOKENS)
     if not storage.exists():  # The driver has created it.
         raise ConfigError(
             f"write_packs: a worker does not see {storage.root}: use a URL such as s3://bucket/"

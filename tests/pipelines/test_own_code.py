@@ -1,11 +1,11 @@
 """The guide's model and transform, in recipes and on Ray datasets."""
 
+import importlib
 import io
 import re
 import shutil
 import sys
 import tarfile
-from dataclasses import dataclass
 from pathlib import Path
 
 import cv2
@@ -133,6 +133,10 @@ def test_the_model_runs_on_two_nodes(write_module, resnet, second_node):
             "`columns` is 'a'",
         ),
         (
+            "    def load(self, device): return {}\n    def to_input(self, image): return image",
+            "`load` has returned no network",
+        ),
+        (
             "    def load(self, device): return lambda x: x\n"
             "    def to_input(self, image): return image[0, 0]",
             "the scores have the shape (4, 3), expected (4, 1): define `score`",
@@ -147,19 +151,22 @@ def test_a_mistake_in_a_model_gets_one_line(write_module, code, message):
     assert message in command("curate", recipe, status=2).splitlines()[-1]
 
 
+PLAIN = """
+from dataclasses import dataclass
+import pyarrow as pa
+
 @dataclass(frozen=True)
 class Plain:
-    """An operator of version 0.1, which had no base class."""
-
     reads: tuple[str, ...]
     writes = pa.schema([("length", pa.int32())])
 
     def __call__(self, batch):
         return batch.append_column("length", pa.compute.utf8_length(batch["caption"]))
+"""
 
 
-def test_an_operator_without_the_base_class_keeps_its_fingerprint():
-    plain = Plain(("caption",))
+def test_an_operator_without_the_base_class_keeps_its_fingerprint(write_module):
+    plain = importlib.import_module(write_module(PLAIN)).Plain(("caption",))
     operator = ray.cloudpickle.loads(ray.cloudpickle.dumps(with_defaults(plain)))
     assert (operator.reads, operator.asks_model) == (("caption",), False)
     assert row_spec({"operators": (operator,)}) == row_spec({"operators": (plain,)})
@@ -239,7 +246,7 @@ def test_a_detected_face_is_blurred_in_documents_packs_and_exports(write_module,
     assert decode(exported_images()["An astronaut."]).width == 512
     assert f"`{name}:blur_faces` has changed the images" in Path("export/README.md").read_text()
 
-    command("forget", recipe, "astronaut.png", "--yes")
+    command("forget", recipe, "--where", "key = 'astronaut.png'", "--yes")
     assert list(document_images()) == ["colours.png"]
 
 

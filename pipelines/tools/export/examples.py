@@ -227,10 +227,15 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
         if must_check_hashes:
             _require_scored(batch, samples)
         batch = operator(batch)
-        for document in batch.select(["doc_id", "task", "segments", "error"]).to_pylist():
+        names = {"doc_id", "sample_id", "task", "segments", "error"} & {*batch.column_names}
+        for document in batch.select(sorted(names)).to_pylist():
             if document["error"]:
                 message = document["error"]["message"]
-                raise StorageError(f"{message}: restore the file, or run `nextscale curate` again")
+                fix = "restore the file, or run `nextscale curate` again"
+                if document["error"]["type"] == "transform":
+                    message = f"at the full size of {document['sample_id']}, {message}"
+                    fix = "correct the transform, or export with `--images level`"
+                raise StorageError(f"{message}: {fix}")
             yield document
 
 

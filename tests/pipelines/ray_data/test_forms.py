@@ -6,6 +6,7 @@ import tarfile
 from pathlib import Path
 
 import datasets
+import numpy as np
 import pyarrow as pa
 import pytest
 import ray
@@ -102,6 +103,28 @@ def test_unusable_images_and_captions_only_fail_their_rows(files):
     errors = nextscale.build_image_documents(LocalDataset(rows), CODES).rows["error"].to_pylist()
     types = [error and error["type"] for error in errors]
     assert types == [None, "missing_file", "missing_file", "empty", "bad_text", "bad_text"]
+
+
+def test_decoded_pixels_are_read_or_fail_their_row_if_they_are_ambiguous():
+    grey = np.full((1, 64, 80), 99, np.uint8)  # Ray adds this axis next to colour images.
+    four = [np.full((64, 64, 4), value, np.uint8) for value in (255, 0)]
+    rows = BlockAccessor.batch_to_block({"image": [grey, *four]})
+    scored = nextscale.score_images(LocalDataset(rows), ["clarity"]).rows
+    assert scored["width"].to_pylist() == [80, 64, None]
+    assert "may be CMYK" in scored["error"][2]["message"].as_py()
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_session")
+@pytest.mark.parametrize("last_file", [None, b"<html>"])
+def test_several_steps_of_the_user_may_follow_each_other(files, last_file):
+    table = pa.table({"path": list("abc"), "bytes": [*files[:2], last_file or files[2]]})
+    table = table.append_column("text", [CAPTIONS])
+    rows = nextscale.add_ids(ray.data.from_arrow([table[:2], table[2:]]))
+    rows = nextscale.score_images(rows, ["perceptual_hash"], batch_rows=2).materialize()
+    rows = rows.map_batches(lambda batch: batch).map_batches(lambda batch: batch).materialize()
+    documents = nextscale.build_image_documents(rows, CODES).take_all()
+    assert sum(not row["error"] for row in documents) == (2 if last_file else 3)
 
 
 def through_numpy(dataset):
