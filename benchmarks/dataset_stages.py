@@ -83,8 +83,8 @@ def with_stages(source: Path, workspace: str) -> int:
     """Pack the images with our stages, and return the number of documents."""
     rows = nextscale.add_ids(ray.data.read_parquet(str(source)))
     rows = nextscale.score_images(rows, [StrongestColour()])
-    rows = nextscale.resample(rows, {"keep_rates": KEEP_RATES})
-    rows = nextscale.recaption_images(rows, {"engine": "given"})
+    rows = nextscale.resample(rows, keep_rates=KEEP_RATES)
+    rows = nextscale.recaption_images(rows, engine="given")
     rows = nextscale.extract_codes(nextscale.build_image_documents(rows, CODES), CODES)
     written = nextscale.write_packs(rows, workspace, CODES)
     assert not written.left_out

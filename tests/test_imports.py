@@ -190,6 +190,7 @@ def test_commands_on_an_up_to_date_workspace_import_neither_torch_nor_ray(
     path = tmp_path / "recipe.yaml"
     path.write_text(json.dumps(recipe))
     assert main(["pack", str(path), "--num-cpus", "1"]) == 0
+    assert main(["export", str(path)]) == 0  # Writing a tar imports PyTorch through `webdataset`.
 
     # A new process runs each command on the finished workspace. `sys.argv[1]` is the recipe.
     lines = ["from nextscale.pipelines.tools.commands.cli import main"]

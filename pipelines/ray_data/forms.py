@@ -136,9 +136,7 @@ def is_empty(values: Column) -> bool:
 def schema_of(batch: pa.Table) -> pa.Schema:
     """Return a batch's schema, with the type null for the floats that only stand for nulls."""
     types = (
-        pa.null()
-        if len(values) and pa.types.is_floating(values.type) and is_empty(values)
-        else values.type
+        pa.null() if pa.types.is_floating(values.type) and is_empty(values) else values.type
         for values in batch.columns
     )
     return pa.schema(zip(batch.column_names, types, strict=True))

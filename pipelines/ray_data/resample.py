@@ -69,7 +69,9 @@ def resample(
         )
     schema = known_schema(dataset)
     if schema is not None:
-        check_columns("resample", schema, ["sample_id", balance.by])
+        check_columns(
+            "resample", schema_of(pa.Table.from_batches([], schema)), ["sample_id", balance.by]
+        )
 
     if materialize:
         with worker_errors(dataset):

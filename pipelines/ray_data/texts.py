@@ -23,9 +23,9 @@ from nextscale.pipelines.ray_data.forms import (
     Column,
     Columns,
     has_objects,
-    is_empty,
     require_columns,
     restore,
+    schema_of,
 )
 from nextscale.pipelines.sources.formats.metadata import (
     caption_column,
@@ -55,12 +55,8 @@ def read_captions(stage: str, batch: pa.Table, name: str | None, errors: Column)
     if name is None:
         captions = {"caption": pa.nulls(len(batch), pa.string()), "error": errors}
         return captions | {CHOICES: pa.nulls(len(batch), TEXT_CHOICES)}
-    type_ = batch.schema.field(name).type
-    if (
-        pa.types.is_primitive(type_)
-        and not (is_empty(batch[name]) and len(batch))
-        and type_ != pa.null()
-    ):
+    [type_] = schema_of(batch.select([name])).types
+    if pa.types.is_primitive(type_) and type_ != pa.null():
         raise ConfigError(f"{stage}: the column `{name}` is {type_}: pass texts, or rename it")
     values = restore(batch[name]) if has_objects(type_) else batch[name]
     rows = [_clean(name, value) for value in values.to_pylist()]

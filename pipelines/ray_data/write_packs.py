@@ -129,7 +129,7 @@ def write_packs(
     check_name("dataset", name)
     schema = known_schema(dataset)
     if schema is not None:
-        check_columns("write_packs", schema, _COLUMNS, TOKENS)
+        check_columns("write_packs", schema_of(pa.Table.from_batches([], schema)), _COLUMNS, TOKENS)
 
     storage = Storage(os.fspath(workspace))
     packs_name = f"{name}-{codes.level}"

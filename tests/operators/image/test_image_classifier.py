@@ -122,7 +122,7 @@ def test_a_hub_id_is_found_in_the_local_cache(
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     local = ImageClassifier(str(checkpoints / "vit"), COLUMNS)
     for revision in (None, "main", commit):
-        remote = ImageClassifier("lab/nsfw", COLUMNS, revision)
+        remote = ImageClassifier("lab/nsfw", COLUMNS, revision=revision)
         assert remote.identity == f"lab/nsfw@{commit}"
         assert remote(table([images[0]])).equals(local(table([images[0]])))
     with pytest.raises(ValueError, match="cannot download the model lab/gone"):
