@@ -133,7 +133,7 @@ def write_camera_images(folder: Path, num_images: int) -> float:
     return image_s
 
 
-def measure_model(folder: Path, num_images: int = 4096) -> None:
+def measure_model(folder: Path, num_images: int = 2048) -> None:
     image_s = write_camera_images(folder, num_images)
     # Batches have the size that a GPU gets by default.
     model = Model(str(folder / "images/0.jpg"), batch_rows=32, device_s=image_s)

@@ -389,7 +389,7 @@ def extract_codes(
     Args:
         dataset: The result of `build_image_documents` or `build_clip_documents`.
         codes: The tokenizer, the level and the noise, such as ``ExtractCodes(tokenizer="latent")``.
-        batch_rows: The number of documents per call. The default is 16, or enough to fill the
+        batch_rows: The number of documents per call. The default is 64, or enough to fill the
             batches of a GPU.
         options: As for `score_images`.
 
@@ -397,7 +397,7 @@ def extract_codes(
         ConfigError: As for `score_images`, and if the tokenizer needs a calibration.
     """
     operators = (codes, CodesId(identify_codes(codes)))
-    batch_rows = batch_rows or (codes.gpu_images if options.get("num_gpus") else 16)
+    batch_rows = batch_rows or (codes.gpu_images if options.get("num_gpus") else 64)
     step = Step("extract_codes", operators, results_of(operators), types=DOCUMENTS)
     return map_step(dataset, step, batch_rows, options)
 
