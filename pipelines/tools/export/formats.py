@@ -3,11 +3,9 @@
 Each of the `WRITERS` consumes examples, and yields an `ExportedRow` for every row that it writes.
 """
 
-import io
 import itertools
 import json
 import pickle
-import tarfile
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
