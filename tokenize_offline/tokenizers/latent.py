@@ -82,6 +82,12 @@ class Latent:
         return 1 << self.bits
 
     @property
+    def code_dim(self) -> int:
+        """The width of a code's vector. Reading it from the calibration needs no PyTorch."""
+        any_level = next(iter(self._calibration.vectors.values()))
+        return int(any_level.shape[2])
+
+    @property
     def calibration_path(self) -> str:
         """The calibration file: the given one, else a bundled one, else one in the workspace.
 

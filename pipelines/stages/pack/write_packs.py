@@ -43,6 +43,7 @@ from nextscale.pipelines.stages.pack.provenance import write_provenance
 from nextscale.pipelines.stages.pack.purge_packs import remove_outdated
 from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, codebook_of, tokenizer_id
+from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 logger = logging.getLogger(__name__)
@@ -281,7 +282,8 @@ def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
 
 def code_dim_of(tokenizer: VisualTokenizer) -> int:
     """Return the width of a tokenizer's code embeddings."""
-    if isinstance(tokenizer, Nextscale):  # Importing PyTorch would triple the time of `status`.
+    # Importing PyTorch would triple the time of `status`.
+    if isinstance(tokenizer, Nextscale | Latent):
         return tokenizer.code_dim
 
     from nextscale.packing.embedding import initial_vectors

@@ -19,6 +19,7 @@ from nextscale.pipelines.stages.pack.write_packs import code_dim_of
 from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.tokenize_offline.protocol import codebook_of
+from nextscale.tokenize_offline.tokenizers.latent import Latent
 from tests.chat_server import chat_server, completion, width_of_image
 from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, select
 
@@ -83,6 +84,15 @@ def test_a_split_that_the_packs_do_not_have_yet_is_not_taken_for_an_empty_one():
     changed = nextscale.load_recipe(recipe, ["hold_out=0.5"])
     packs = load_record(changed.storage, "packs/photos-64")
     assert train_config(changed, packs).validation_packs
+
+
+def test_the_width_of_latent_codes_is_known_without_pytorch():
+    script = (
+        "import sys; from nextscale.pipelines.stages.pack.write_packs import Latent, code_dim_of; "
+        "print(code_dim_of(Latent())); assert 'torch' not in sys.modules"
+    )
+    printed = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True).stdout
+    assert int(printed) == initial_vectors(codebook_of(Latent())).shape[1]
 
 
 def test_status_does_not_import_pytorch_to_know_the_cost_of_the_trained_model():
