@@ -34,9 +34,6 @@ scores:                            # Each group has its own table. Adding one re
       - image_type                 # Is photo, product, painting, illustration, pixel_art or text.
       - overlays                   # Detects watermarks, collages and camera shake.
       - image_embedding            # Enables finding crops, search and learned scores.
-  - name: ocr                      # train_tokenizer_full sees images with text more often.
-    gate: rules
-    operators: [{use: text_in_image, recognize: false}]
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: rules
   #   operators:

@@ -27,6 +27,7 @@ from nextscale.infra.training.checkpoint import list_checkpoints
 from nextscale.infra.training.log import read_log
 from nextscale.lab.reinforce.reward_operators import RewardOperators
 from nextscale.lab.reinforce.reward_server import create_server
+from nextscale.lab.tokenizer_training.oversampling import OCR_GROUP
 from nextscale.operators.models.model_files import EFFICIENTNET
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import load_existing
@@ -68,6 +69,8 @@ def write_recipes(changes: Changes) -> None:
     """Copy these built-in recipes with their changes to this folder, at a quarter of the level."""
     for name, overrides in changes.items():
         tree = config.read(recipe_path(name), overrides)
+        if name == "photos":  # The training of the tokenizer reads this group.
+            tree["scores"] += yaml.safe_load(OCR_GROUP)
         if tree.get("kind") == "tokenizer_training":
             tree["teacher"] = str(EFFICIENTNET)
         for component in tree.get("components", ()):

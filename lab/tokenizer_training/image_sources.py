@@ -226,17 +226,20 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     )
 
 
-def table_files(table: str, option: str) -> tuple[Storage, records.TableRecord, list[str]]:
+def table_files(
+    table: str, option: str, advice: str = "check the path"
+) -> tuple[Storage, records.TableRecord, list[str]]:
     """Return the storage, the record and the files of a table, such as WORKSPACE/documents/NAME.
 
-    Raises a ConfigError that names the recipe key ``option`` if the table is missing or empty.
+    Raises a ConfigError with the recipe key ``option`` and the ``advice`` if the table is missing
+    or empty.
     """
     root, _, name = table.rstrip("/").rpartition("/")
     storage = Storage(root or ".")
     storage.check()
     record = records.load_record(storage, name)
     if record is None or not record.parts:
-        raise ConfigError(f"{option}: {table} is not a complete table: check the path")
+        raise ConfigError(f"{option}: {table} is not a complete table: {advice}")
     return storage, record, [f"{name}/{part.file}" for part in record.parts]
 
 

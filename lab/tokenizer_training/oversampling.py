@@ -1,7 +1,7 @@
 """Weighted sampling of images, with weights from SQL conditions (paper, section 3.1: faces, text).
 
     oversample:
-      - { table: workspace/scores/photos/ocr, where: "text_area > 0.05", factor: 3 }
+      - { table: workspace/scores/photos/ocr, where: "text_fraction > 0.05", factor: 3 }
       - { table: "labels/*.parquet", where: "num_faces >= 1", factor: 2, key: file }
 
 The table is a complete table of a workspace or Parquet files, local or on S3. Its key column
@@ -21,6 +21,8 @@ from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage, has_wildcards
 from nextscale.lab.tokenizer_training.image_sources import table_files
+
+OCR_GROUP = "- {name: ocr, gate: rules, operators: [{use: text_in_image, recognize: false}]}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +101,7 @@ def _matching_images(names: pa.ChunkedArray, entry: Oversample) -> NDArray[np.in
 def _parquet_files(table: str) -> tuple[Storage, list[str]]:
     """Return a storage and paths inside it, for a workspace table or a Parquet file pattern."""
     if not table.endswith(".parquet"):
-        storage, _, files = table_files(table, "oversample")
+        storage, _, files = table_files(table, "oversample", _advise_on_missing(table))
         return storage, files
 
     # The storage starts at the deepest folder whose path has no wildcards.
@@ -110,6 +112,13 @@ def _parquet_files(table: str) -> tuple[Storage, list[str]]:
     storage = Storage(root or ".")
     storage.check()
     return storage, [name]
+
+
+def _advise_on_missing(table: str) -> str:
+    """Return the fix for a table that does not exist. No built-in recipe computes the OCR."""
+    if not table.rstrip("/").endswith("/ocr"):
+        return "check the path"
+    return f"add `{OCR_GROUP}` to the dataset's `scores`, and run `nextscale curate`"
 
 
 class WeightedSampler:

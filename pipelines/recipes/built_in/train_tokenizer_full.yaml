@@ -1,6 +1,8 @@
 # The tokenizer at the size of the paper, for GPUs; one process per GPU:
-#   nextscale curate photos
+#   nextscale curate photos.yaml
 #   torchrun --nproc-per-node 8 -m nextscale train train_tokenizer_full
+# `oversample` needs this line at the end of `scores` in photos.yaml, your copy of `photos`:
+#   - {name: ocr, gate: rules, operators: [{use: text_in_image, recognize: false}]}
 # On several nodes, set --nnodes and --rdzv-endpoint, and use an output folder that all nodes share.
 # The paper specifies the architecture, the stages and the scale dropout. Other sizes, steps,
 # learning rates and loss weights follow TokenFlow and VQGAN.

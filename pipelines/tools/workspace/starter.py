@@ -66,8 +66,7 @@ def render_starter(modality: Modality, options: StarterOptions) -> str:
 def _adapt_images(text: str, options: StarterOptions) -> str:
     """Adapt the starter for images, or replace it by the paper's recipe."""
     if options.is_paper:
-        paper = copy_entries(PAPER_IMAGES.read_text(encoding="utf-8"), text, "sources")
-        text = remove_entries(paper, "scores.ocr")  # Only the training of a tokenizer reads it.
+        text = copy_entries(PAPER_IMAGES.read_text(encoding="utf-8"), text, "sources")
     if options.is_crawl:
         text = copy_entries(text, _variant("crawl"), "scores", "decide.rules")
         text = text.replace("metadata ->> 'url'", options.url_sql)

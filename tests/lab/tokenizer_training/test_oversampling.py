@@ -5,6 +5,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import yaml
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
@@ -18,6 +19,10 @@ from nextscale.lab.tokenizer_training.oversampling import (
     WeightedSampler,
     compute_weights,
 )
+from nextscale.pipelines.checks.columns import check_scores
+from nextscale.pipelines.decisions.rules import check_condition
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.load import build_recipe
 
 NAMES = pa.chunked_array([["a", "b"], ["c", "d", "it's; --"]], pa.large_string())
 SCORES = pa.table(
@@ -198,3 +203,20 @@ def test_a_single_group_gives_the_same_draws_as_no_groups(weights: np.ndarray) -
         drawn = [sampler.sample(np.random.default_rng(seed)) for seed in range(9)]
         assert drawn == [int(np.random.default_rng(seed).integers(50)) for seed in range(9)]
         assert sampler.sample(fresh_rng) == int(np.random.default_rng(3).integers(50))
+
+
+def test_the_advice_for_missing_ocr_gives_the_scores_that_the_papers_tokenizer_reads(tmp_path):
+    full = recipe_path("train_tokenizer_full")
+    entry = config.read(full)["oversample"][-1]
+    missing = Oversample(**entry | {"table": str(tmp_path / "scores/photos/ocr")})
+    (tmp_path / "scores/photos").mkdir(parents=True)
+    with pytest.raises(ConfigError, match="add `") as raised:
+        compute_weights(NAMES, [missing])
+
+    line = str(raised.value).split("`")[1]
+    assert line in full.read_text()
+    photos = config.read(recipe_path("photos"))
+    with pytest.raises(ConfigError, match="unknown column `text_fraction`"):
+        check_condition(entry["where"], check_scores(build_recipe(photos)), "where")
+    photos["scores"] += yaml.safe_load(line)
+    check_condition(entry["where"], check_scores(build_recipe(photos)), "where")

@@ -50,7 +50,7 @@ def test_each_adaptation_of_the_image_starter_only_names_scores_that_it_computes
 
 @pytest.mark.parametrize(
     ("media", "path", "not_copied"),
-    [("image", PAPER_IMAGES, ["ocr"]), ("video", PAPER_VIDEOS, ["slow"])],
+    [("image", PAPER_IMAGES, []), ("video", PAPER_VIDEOS, ["slow"])],
 )
 def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media, path, not_copied):
     section = "captions" if media == "image" else "transitions"
