@@ -10,7 +10,6 @@ from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.record_format import read_workspace_format
 from nextscale.operators.encoders import with_encoders
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -169,7 +168,7 @@ def reads_given_captions(recipe: ImageRecipe) -> bool:
         return bool(scores)
     # A model describes the images without a caption, unless a rule needs their missing score.
     operator = recipe.captions.operator
-    has_rule = any(scores & columns_of(rule.expression) for rule in recipe.decide.rules)
+    has_rule = any(scores & rule.columns for rule in recipe.decide.rules)
     return has_rule and not (operator.keep_given or recipe.captions.keep_given_if)
 
 

@@ -99,9 +99,10 @@ class Decide:
 
     @property
     def expressions(self) -> list[str]:
-        """All SQL expressions that the decisions evaluate: one per rule, and the topic."""
+        """All SQL expressions that the decisions evaluate: those of the rules, and the topic."""
         topic = self.balance.by if self.balance else "topic"
-        return [rule.expression for rule in self.rules] + [topic]
+        exemptions = [rule.unless for rule in self.rules if rule.unless]
+        return [*(rule.expression for rule in self.rules), *exemptions, topic]
 
     def check(self, columns: pa.Schema) -> None:
         """Raise ConfigError if a rule cannot be applied to these columns."""
@@ -400,7 +401,10 @@ def prepare_cuts(
         cut = None
         if rule.top is not None:
             cut = f"cut_{number}"
-            scan = scan_passed("''", value_sql(rule.expression))
+            value = value_sql(rule.expression)
+            if rule.unless:
+                value = f"CASE WHEN {value_sql(rule.unless)} THEN NULL ELSE {value} END"
+            scan = scan_passed("''", value)
             choose_ranks = partial(_rank_of_last_kept, rule.top)
             last_row = find_ranked_rows(con, scan, max_rows, choose_ranks, is_descending=True)
             con.register("last_row", last_row)

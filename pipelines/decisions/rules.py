@@ -19,7 +19,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FORGOTTEN, NOT_IN_SUBSET, OVERRIDE
 from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.operators.operator import NamedOperator
-from nextscale.pipelines.decisions.values import value_sql, walk
+from nextscale.pipelines.decisions.values import columns_of, value_sql, walk
 
 NODES = frozenset(
     "COLUMN_REF CONSTANT COMPARISON CONJUNCTION OPERATOR FUNCTION CAST CASE BETWEEN TYPE".split()
@@ -52,6 +52,9 @@ class Rule:
     # Fraction of rows to keep, ranked by `by`, among the rows that passed all earlier rules.
     top: float | None = None
     by: str | None = None  # SQL expression that ranks rows for `top`. The highest values are kept.
+    # SQL condition for the rows that pass a rule with `top` without being ranked, such as those
+    # that another rule has judged by a given score.
+    unless: str | None = None
 
     def __post_init__(self) -> None:
         reserved = ("balance", FORGOTTEN, NOT_IN_SUBSET, OVERRIDE)
@@ -63,6 +66,10 @@ class Rule:
         is_quantile = self.keep is None and self.top is not None and self.by is not None
         if not (is_condition or is_quantile):
             raise ConfigError(f"rule `{self.name}`: set either `keep`, or `top` and `by`")
+        if self.unless is not None and is_condition:
+            raise ConfigError(
+                f"rule `{self.name}`: `unless` is for `top`: add it to `keep` with OR"
+            )
         if self.top is not None and not 0 < self.top <= 1:
             raise ConfigError(f"rule `{self.name}`: top is {self.top}, use a fraction up to 1")
 
@@ -73,9 +80,27 @@ class Rule:
         assert expression is not None
         return expression
 
+    @property
+    def columns(self) -> frozenset[str]:
+        """The lowercase names of the columns that a validated rule reads."""
+        return columns_of(self.expression) | columns_of(self.unless or "false")
+
+    @property
+    def text(self) -> str:
+        """What the rule keeps, for people."""
+        exemption = f" unless {self.unless}" if self.unless else ""
+        return self.keep or f"top {self.top:g} by {self.by}{exemption}"
+
+    def condition(self, cut_off: float) -> str:
+        """Return the SQL condition for passing a rule with ``top``, given its lowest kept value."""
+        exemption = f" OR ({self.unless}\n)" if self.unless else ""
+        return f"({self.by}\n) >= '{cut_off!r}'::DOUBLE{exemption}"
+
 
 def check_rule(rule: Rule, columns: pa.Schema) -> None:
     """Raise ConfigError if a rule cannot be applied to these columns."""
+    if rule.unless is not None:
+        check_condition(rule.unless, columns, f"`unless` of rule `{rule.name}`")
     kind = check_expression(rule.expression, columns, f"rule `{rule.name}`")
     if rule.keep is not None and kind != "BOOLEAN":
         raise ConfigError(
@@ -246,6 +271,8 @@ def failure_sql(rule: Rule, cut: str | None) -> str:
         last_score = f"(SELECT score FROM {quote(cut)})"
         last_id = f"(SELECT sample_id FROM {quote(cut)})"
         passes = f"({value} > {last_score} OR ({value} = {last_score} AND sample_id <= {last_id}))"
+    exempt = f"WHEN {value_sql(rule.unless)} THEN NULL " if rule.unless else ""
     return (
-        f"CASE WHEN {value} IS NULL THEN '{name}:missing' WHEN {passes} THEN NULL ELSE '{name}' END"
+        f"CASE {exempt}WHEN {value} IS NULL THEN '{name}:missing' "
+        f"WHEN {passes} THEN NULL ELSE '{name}' END"
     )

@@ -340,8 +340,7 @@ class Recipe:
             operator_names = ", ".join(name_of(operator) for operator in group.operators)
             lines.append(f"  scores {group.name}: {operator_names}")
         for rule in self.decide.rules:
-            condition = rule.keep or f"top {rule.top} by {rule.by}"
-            lines.append(f"  rule {rule.name}: {condition}")
+            lines.append(f"  rule {rule.name}: {rule.text}")
         return "\n".join(
             line if len(line) <= _MAX_REPR_WIDTH else f"{line[: _MAX_REPR_WIDTH - 1]}…"
             for line in lines

@@ -3,6 +3,7 @@
 import itertools
 import re
 
+from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.sources.look_up import LICENCE_KEYS
 
 # If a source is itself an export, the original fields are nested under the key `metadata`.
@@ -44,9 +45,12 @@ def licence_sql(fields: str) -> str:
     return rf"left(regexp_replace({licence}, '://(?:[^/\s]*@)?([^?\s]*)\S*', '://\1', 'g'), 200)"
 
 
-def describe_rule(keep: str | None, top: float | None, by: str | None) -> str:
+def describe_rule(rule: Rule) -> str:
     """Return what a rule keeps, as Markdown."""
-    return quote_sql(keep) if keep else f"the best {top:.0%} by {quote_sql(by or '')}"
+    if rule.keep:
+        return quote_sql(rule.keep)
+    exemption = f", and all with {quote_sql(rule.unless)}" if rule.unless else ""
+    return f"the best {rule.top:.0%} by {quote_sql(rule.expression)}{exemption}"
 
 
 def quote_sql(sql: str) -> str:

@@ -174,7 +174,7 @@ class Duplicates:
     def is_used_by(self, rule: Rule) -> bool:
         """Return whether a rule names a column of the duplicates."""
         names = {column.name for column in duplicate_columns(self.kinds)}
-        return any(word in names for word in re.findall(r"\w+", rule.expression.lower()))
+        return any(word in names for word in re.findall(r"\w+", rule.text.lower()))
 
     def rule_preferences(self, rules: Sequence[Rule]) -> tuple[str, ...]:
         """Return SQL expressions that rank a group's rows by how well they meet the other rules.
@@ -190,9 +190,7 @@ class Duplicates:
 
         other_rules = [rule for rule in rules if not self.is_used_by(rule)]
         if any("source" in columns_of(expression) for expression in self.prefer):
-            other_rules = [
-                rule for rule in other_rules if columns_of(rule.expression) != {"source"}
-            ]
+            other_rules = [rule for rule in other_rules if rule.columns != {"source"}]
         # The newline ends any SQL comment in the rule.
         conditions = " AND ".join(f"({rule.keep}\n)" for rule in other_rules if rule.keep)
         if conditions:

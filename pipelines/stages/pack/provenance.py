@@ -20,6 +20,8 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord, lineage, load_record, runs_of
 from nextscale.packing.provenance import OTHER_LICENCE, PROVENANCE, Provenance
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.stages.pack.packed_versions import VERSIONS, block_name_of
 from nextscale.pipelines.stages.pack.spec import PackPhase
 from nextscale.pipelines.summary.card_facts import (
@@ -132,7 +134,7 @@ def _list_rules(configs: Mapping[str, Row]) -> Iterator[Row]:
         dataset = parse_table(table).name
         decide = config.get("decide", {})
         for rule in decide.get("rules", ()):
-            keeps = describe_rule(rule["keep"], rule["top"], rule["by"])
+            keeps = describe_rule(build_described(Rule, rule))
             yield {"dataset": dataset, "rule": rule["name"], "keeps": keeps}
         if decide.get("balance"):
             keeps = f"a selection that is balanced by {quote_sql(decide['balance']['by'])}"

@@ -29,7 +29,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, select_duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_expression
-from nextscale.pipelines.decisions.values import columns_of, value_sql
+from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns, passes_gate, read_for_slice
@@ -228,12 +228,12 @@ def conditions_on_texts(
     cuts = decisions.metadata.get("cuts", {}).get("quantiles", {})
     conditions = []
     for rule in rules:
-        if columns_of(rule.expression).isdisjoint(columns):
+        if rule.columns.isdisjoint(columns):
             continue
         if rule.keep is not None:
             conditions.append(rule.keep)
         for score, _ in cuts.get(rule.name, ()):
-            conditions.append(f"({rule.by}\n) >= '{score!r}'::DOUBLE")
+            conditions.append(rule.condition(score))
     return tuple(conditions)
 
 

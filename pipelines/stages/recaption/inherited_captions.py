@@ -18,7 +18,6 @@ from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
 from nextscale.pipelines.recipes.images import ImageRecipe
@@ -114,7 +113,7 @@ def inherit_captions(recipe: ImageRecipe, curated: Curated, run: TableAction) ->
     copy_columns = {f"{kind}_duplicate" for kind in recipe.duplicates.kinds}
     copy_rules = {}
     for rule in recipe.decide.rules:
-        columns = columns_of(rule.expression)
+        columns = rule.columns
         if rule.keep and columns and columns <= copy_columns:
             copy_rules[rule.name] = columns
 

@@ -61,8 +61,7 @@ def write_card(
     _, plural = _EXAMPLES[settings.example]
 
     rules = [
-        (rule.name, describe_rule(rule.keep, rule.top, rule.by))
-        for rule in (*recipe.decide.rules, *recipe.caption_rules)
+        (rule.name, describe_rule(rule)) for rule in (*recipe.decide.rules, *recipe.caption_rules)
     ]
     models = [
         (name_of(operator), _model(operator.encoder or operator))

@@ -162,7 +162,7 @@ def _describe_failed_rules(storage: Storage, record: TableRecord, failed: list[s
     """Format the ``failed`` rules of a decisions table as "name (condition); ..."."""
     stage, dataset, _ = parse_table(record.table)
     rules = snapshot.rules(storage, dataset, cast(Stage, stage))
-    conditions = {rule.name: rule.keep or f"top {rule.top} by {rule.by}" for rule in rules}
+    conditions = {rule.name: rule.text for rule in rules}
     conditions[OVERRIDE] = "a person has dropped the sample"
 
     descriptions = []

@@ -179,8 +179,7 @@ def rule_section(
             ]
             scores.append(ScoreChart(threshold.expression, chart, nearest_samples))
 
-    condition = rule.expression if rule.top is None else f"top {rule.top:g} by {rule.by}"
-    return RuleSection(rule.name, condition, num_rows, num_passed, num_missing, scores)
+    return RuleSection(rule.name, rule.text, num_rows, num_passed, num_missing, scores)
 
 
 def _read_cutoff(con: duckdb.DuckDBPyConnection, table: str) -> tuple[Side, ...]:

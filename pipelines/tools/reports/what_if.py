@@ -107,7 +107,8 @@ def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
     try:
         rule = Rule(name=name, keep=text)
         if top is not None:
-            rule = Rule(name=name, top=float(top[1]), by=top[2].strip())
+            by, _, unless = top[2].partition(" unless ")
+            rule = Rule(name=name, top=float(top[1]), by=by.strip(), unless=unless.strip() or None)
     except ValueError as error:
         raise ConfigError(f"--what-if `{change}`: {error}") from None
 
@@ -204,8 +205,8 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -
         yield f"All numbers are estimated from {subset}. --exact reads all."
     yield ""
 
-    old = {rule.name: rule_text(rule) for rule in current.config.rules}
-    new = {rule.name: rule_text(rule) for rule in proposed.rules}
+    old = {rule.name: rule.text for rule in current.config.rules}
+    new = {rule.name: rule.text for rule in proposed.rules}
     rules = [(name, old.get(name, "-"), new.get(name, "-")) for name in _merge_names(old, new)]
     # A change can only remove the balancing, which "-" shows.
     if current.config.balance != proposed.balance:
@@ -228,11 +229,6 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -
     if any(topic is not None for topic in before.passed | after.passed):
         yield ""
         yield from _topic_table(subset, before, after)
-
-
-def rule_text(rule: Rule) -> str:
-    """Return a rule's condition in the syntax of ``--what-if``."""
-    return rule.expression if rule.top is None else f"top {rule.top:g} by {rule.by}"
 
 
 def _funnel_table(subset: Subset, before: dict[str, int], after: dict[str, int]) -> list[str]:

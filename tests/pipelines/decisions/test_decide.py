@@ -324,6 +324,21 @@ def test_ties_at_a_quantile_are_broken_by_sample_id(tmp_path: Path) -> None:
     assert [row["status"] for row in decisions] == ["kept"] * 3 + ["rejected"] * 37
 
 
+@pytest.mark.parametrize("min_width", [0, 300, 10_000])
+def test_exempt_rows_pass_a_quantile_rule_and_do_not_move_its_cut_off(
+    tmp_path: Path, min_width: int
+) -> None:
+    rows = make_rows(3, 200, "a")
+    best = Rule(name="best", top=0.3, by="beauty")
+    others = Rule(name="exempt", keep=f"NOT coalesce(width >= {min_width}, false)")
+    config = Decide(rules=(dataclasses.replace(best, unless=f"width >= {min_width}"),))
+    with_unless = decided(tmp_path / "unless", {"a": rows}, config, 50)
+    ranked = decided(tmp_path / "ranked", {"a": rows}, Decide(rules=(others, best)), 50)
+
+    for row, reference in zip(with_unless, ranked, strict=True):
+        assert row["reason"] == (None if reference["reason"] == "exempt" else reference["reason"])
+
+
 def test_a_quantile_rule_keeps_nothing_if_no_row_reaches_it(tmp_path: Path) -> None:
     rules = (
         Rule(name="none", keep="width > 10000"),

@@ -30,7 +30,7 @@ def closest_rule_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
         if condition is None:
             last_kept = record.metadata["cuts"]["quantiles"][rule.name]
             cut_off = float(last_kept[0][0] if last_kept else "inf")
-            condition = f"({rule.by}\n) >= '{cut_off}'::DOUBLE"
+            condition = rule.condition(cut_off)
         statement = parse(condition)
         [node] = statement["node"]["select_list"]
         margin = _margin_sql(con, node, statement)

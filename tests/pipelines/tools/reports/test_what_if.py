@@ -19,7 +19,6 @@ from nextscale.pipelines.summary.funnel import STALE, funnel, topics
 from nextscale.pipelines.tools.reports.what_if import (
     change_rules,
     count_outcome,
-    rule_text,
     what_if_lines,
 )
 
@@ -60,8 +59,8 @@ def test_a_change_replaces_adds_or_removes_a_rule(
     config = change_rules(CONFIG, changes)
     # The changed rules must be valid for a table with these columns.
     config.check(COLUMNS)
-    expected_rules = {rule.name: rule_text(rule) for rule in CONFIG.rules} | expected
-    assert {rule.name: rule_text(rule) for rule in config.rules} == {
+    expected_rules = {rule.name: rule.text for rule in CONFIG.rules} | expected
+    assert {rule.name: rule.text for rule in config.rules} == {
         name: text for name, text in expected_rules.items() if text is not None
     }
     assert config.balance == CONFIG.balance
