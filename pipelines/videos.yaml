@@ -16,7 +16,7 @@ sources:
     start_column: timestamp        # One column may contain both times, as [start, end].
     end_column: timestamp
 
-clips:                             # Either all clips or none should have the given scores.
+clips:                             # Our operators only score the clips that lack these values.
   given: {aesthetic: aesthetic_score, clarity: clarity_score}
 
 encoder:                           # The model is a Hugging Face Hub id or a folder.
@@ -60,12 +60,14 @@ duplicates:                        # Of each group, the best clip that passes th
 
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
+    # These are the paper's thresholds for the scores of Koala-36M. They need no decoding.
+    - {name: slow, keep: "coalesce((metadata ->> 'motion_score')::FLOAT > 4, true)"}
+    - {name: unclear, keep: "coalesce((metadata ->> 'clarity_score')::FLOAT > 0.7, true)"}
+    - {name: ugly, keep: "coalesce((metadata ->> 'aesthetic_score')::FLOAT > 4.3, true)"}
     - {name: too_long, keep: "duration_s <= 20"}
     - {name: small, keep: "least(width, height) >= 512"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
       keep: moving_fraction > 0.003 OR motion > 2
-    - name: slow                   # This is the paper's threshold for the score of Koala-36M.
-      keep: coalesce((metadata ->> 'motion_score')::FLOAT > 4, true)
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: screen, keep: "screen < 0.38"}            # Rejects screen recordings.
     - {name: score_box, keep: "score_box < 0.8"}       # Rejects the scores of sports broadcasts.
@@ -75,8 +77,14 @@ decide:
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: duplicate, keep: "NOT perceptual_duplicate"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
-    - {name: clarity, top: 0.5, by: clarity}           # Our scores have other scales, so these are
-    - {name: aesthetic, top: 0.6, by: aesthetic}       # the fractions that the paper keeps.
+    - name: clarity                # Our scores have other scales than those of Koala-36M, so
+      top: 0.5                     # these two rules keep the same fractions as the paper.
+      by: clarity
+      unless: (metadata ->> 'clarity_score')::FLOAT IS NOT NULL
+    - name: aesthetic
+      top: 0.6
+      by: aesthetic
+      unless: (metadata ->> 'aesthetic_score')::FLOAT IS NOT NULL
   balance:                         # Topic resampling halves these topics.
     keep_rates: {person: 0.5, television news broadcast: 0.5}
 

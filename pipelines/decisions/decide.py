@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property, partial
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Any, ClassVar, Literal, TypeVar
 
 import duckdb
@@ -43,6 +43,8 @@ from nextscale.infra.tables.records import (
 from nextscale.pipelines.decisions import balance
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
 from nextscale.pipelines.decisions.columns import (
+    GROUP_COUNTS,
+    SAMPLE_COLUMNS,
     ScoredPart,
     duplicates_in,
     is_overridden_sql,
@@ -77,8 +79,8 @@ class Decide:
     not_in_output: ClassVar[tuple[str, ...]] = ("hold_cuts",)
     version: ClassVar[int] = VERSION + 1
 
-    # Filter rules, which apply in order. The first rule that a sample fails is the reason for its
-    # rejection.
+    # Filter rules, which apply in order, except that those which need no media come first. The
+    # first rule that a sample fails is the reason for its rejection.
     rules: tuple[Rule, ...] = ()
     # Resampling of topics among the samples that pass all rules. With null, nothing is balanced.
     balance: Balance | None = None
@@ -103,6 +105,26 @@ class Decide:
         topic = self.balance.by if self.balance else "topic"
         exemptions = [rule.unless for rule in self.rules if rule.unless]
         return [*(rule.expression for rule in self.rules), *exemptions, topic]
+
+    @cached_property
+    def early_rules(self) -> tuple[Rule, ...]:
+        """The validated rules that need no media, and that can apply first without another result.
+
+        A rule after one with ``top`` would move its cut-off. The samples of a rejected source may
+        serve to reject their copies, and rejected samples count for the size of their group.
+        """
+        if any(name.endswith(GROUP_COUNTS) for rule in self.rules for name in rule.columns):
+            return ()
+        return tuple(
+            rule
+            for rule in takewhile(lambda rule: rule.top is None, self.rules)
+            if rule.columns.issubset(SAMPLE_COLUMNS) and rule.columns - {"source"}
+        )
+
+    @property
+    def applied_rules(self) -> tuple[Rule, ...]:
+        """All rules in the order in which they apply. Those with ``top`` keep their positions."""
+        return (*self.early_rules, *(rule for rule in self.rules if rule not in self.early_rules))
 
     def check(self, columns: pa.Schema) -> None:
         """Raise ConfigError if a rule cannot be applied to these columns."""
@@ -384,8 +406,8 @@ def prepare_cuts(
         usable: An SQL condition for the rows that count for the quotas (see `prepare_quota`).
 
     Returns:
-        For each rule, an SQL expression over the columns of `scores_sql`. It gives the reason for a
-        rejection, or NULL if the row passes.
+        For each of the `Decide.applied_rules`, an SQL expression over the columns of `scores_sql`.
+        It gives the reason for a rejection, or NULL if the row passes.
     """
     max_rows = sum(part.num_rows for part in parts)
     cuts: list[str] = []
@@ -397,7 +419,7 @@ def prepare_cuts(
         columns = f"{topic} AS topic, {value} AS value, sample_id"
         return partial(_scan_parts, con, storage, parts, columns, passed, cuts)
 
-    for number, rule in enumerate(config.rules):
+    for number, rule in enumerate(config.applied_rules):
         cut = None
         if rule.top is not None:
             cut = f"cut_{number}"

@@ -69,7 +69,7 @@ class Decided:
         arrivals = []
         passed = "error IS NULL"
         for number, (rule, rejection_sql) in enumerate(
-            zip(self.config.rules, rejection_sqls, strict=True)
+            zip(self.config.applied_rules, rejection_sqls, strict=True)
         ):
             rows = f"SELECT * FROM ({self.scores}) WHERE {passed}"
             cut_table = None if rule.top is None else f"cut_{number}"
@@ -157,7 +157,7 @@ def decided(
 def rules(storage: Storage, dataset: str, stage: Stage = "decisions") -> tuple[Rule, ...]:
     """Return the rules that ``<stage>/<dataset>`` was computed with. Raises ConfigError."""
     _, run = load_run(storage, Tables(stage).of(dataset), ADVICE)
-    return _stored_config(run).rules
+    return _stored_config(run).applied_rules
 
 
 def _stored_config(run: dict[str, Any]) -> Decide:

@@ -66,7 +66,6 @@ from nextscale.pipelines.decisions.columns import rule_columns, score_schema
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_expression
-from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
@@ -812,23 +811,34 @@ def check_unique(kind: str, names: Iterable[str]) -> None:
 
 
 def gate_sql(recipe: Recipe, group: ScoreGroup) -> str | None:
-    """Return the SQL condition of a group's gate. The recipe's rules must have been validated.
-
-    The gate `rules` ends before the first rule that needs a later score or other samples. Rules
-    after that one are left out, because they would change a sample's reason or a `top` fraction.
-    """
+    """Return the SQL condition of a group's gate. The recipe's rules must have been validated."""
     if group.gate != RULES_GATE:
         return group.gate
     earlier_schemas = score_schemas(recipe)[: recipe.scores.index(group)]
-    available = {name.lower() for name in rule_columns(*earlier_schemas).names}
-    conditions = []
-    for rule in recipe.decide.rules:
+    return all_of(gate_rules(recipe, rule_columns(*earlier_schemas).names))
+
+
+def gate_rules(recipe: Recipe, columns: Iterable[str]) -> list[Rule]:
+    """Return the rules of the gate `rules`, if these columns are known.
+
+    The gate ends before the first rule that needs another column or other samples. Rules after that
+    one are left out, because they would change a sample's reason or a `top` fraction.
+    """
+    available = {name.lower() for name in columns}
+    rules = []
+    for rule in recipe.decide.applied_rules:
         if rule.name == REFERENCE_RULE:  # References need their hashes and embeddings.
             continue
-        if rule.keep is None or not columns_of(rule.keep) <= available:
+        if rule.keep is None or not rule.columns <= available:
             break
-        conditions.append(f"({rule.keep}\n)")  # The newline ends any SQL comment in the rule.
-    return " AND ".join(conditions) or None
+        rules.append(rule)
+    return rules
+
+
+def all_of(rules: Iterable[Rule]) -> str | None:
+    """Return the SQL condition that all these rules keep a row, or None if there are no rules."""
+    # The newline ends any SQL comment in the rule.
+    return " AND ".join(f"({rule.keep}\n)" for rule in rules) or None
 
 
 def score_schemas(recipe: Recipe) -> list[pa.Schema]:

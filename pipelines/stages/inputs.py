@@ -118,19 +118,23 @@ class SampleInput:
     def _apply_gate(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
         """Return the ids of the samples to score.
 
-        These have no error in any earlier score table, and satisfy the SQL condition ``gate``.
+        These have no error in any earlier score table, and satisfy the SQL condition ``gate``. If a
+        table has hashed the contents, it has a row for all samples whose media may be read.
         """
         con = connect_in_memory()
         con.register("s", samples)
         groups = []
+        joins = ""
         for i, record in enumerate(self.earlier):
             view = f"g{i}"
             with storage.open(record.path(part)) as file:
-                names = [name for name in pq.read_schema(file).names if name not in _LARGE]
+                stored_names = pq.read_schema(file).names
+            names = [name for name in stored_names if name not in _LARGE]
             con.register(view, storage.read_table(record.path(part), names))
             groups.append(view)
+            kind = "INNER" if CONTENT_HASHES.name in stored_names else "LEFT"
+            joins += f" {kind} JOIN {view} USING (sample_id)"
 
-        joins = " ".join(f"LEFT JOIN {name} USING (sample_id)" for name in groups)
         no_errors = " AND ".join(f"{name}.error IS NULL" for name in ("s", *groups))
         # `rules.check_expression` has validated the gate's SQL before the run.
         condition = value_sql(self.gate or "true")

@@ -8,7 +8,8 @@ is an SQL condition that selects the samples to score. Outdated groups share one
 if they can (see `engine.one_pass`).
 
 The first group also stores what each sample contains (see `sources.contents`). If it has a gate, or
-if there is no group, the table ``scores/<source>/contents`` does this instead.
+if there is no group, the table ``scores/<source>/contents`` does this instead. This table skips the
+samples that a rule rejects without their media, and so do all later groups.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +21,7 @@ import pyarrow as pa
 from nextscale.infra.schema import ALL_IMAGES, SAMPLES
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.embeddings.learned import Learned
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
@@ -40,6 +42,8 @@ from nextscale.pipelines.recipes.recipe import (
     RULES_GATE,
     Recipe,
     ScoreGroup,
+    all_of,
+    gate_rules,
     gate_sql,
     score_schemas,
 )
@@ -68,11 +72,11 @@ def score(
     ``score_input`` is `SampleInput`, or a subclass that loads additional data for the operators.
     """
     recipe = run.recipe
+    overrides = update_overrides(recipe, samples, run.action)
     screens = {
-        source.name: _screen_source(recipe, source, record, run.action, score_input)
+        source.name: _screen_source(recipe, source, record, run.action, score_input, overrides)
         for source, record in zip(recipe.sources, samples, strict=True)
     }
-    overrides = update_overrides(recipe, samples, run.action)
     scores_by_source = score_sources(
         recipe, recipe.sources, samples, run.action, score_input, screens, overrides
     )
@@ -103,20 +107,35 @@ def _screen_source(
     samples: TableRecord,
     run: TableAction,
     score_input: Callable[..., SampleInput],
+    overrides: TableRecord | None,
 ) -> tuple[TableRecord, ...]:
     """Return the tables that fail blocklisted and forgotten samples before any score group runs."""
     tables: tuple[TableRecord, ...] = ()
     if recipe.blocklist:
         tables += (run(recipe.storage, blocklist_phase(recipe.blocklist, source, samples)),)
     if _hashing_group(recipe) is None:
-        rows = score_input(source, samples, tables, hashes_contents=True)
+        gate = _early_gate(source, recipe)
+        rows = score_input(source, samples, tables, gate, hashes_contents=True)
+        if gate and overrides is not None:
+            rows = replace(rows, overrides=_select_parts(overrides, samples), passes_kept=True)
         phase = _score_phase(CONTENTS_GROUP, Pool(), score_schema(()), (), rows)
         tables += (run(recipe.storage, phase),)
     return tables
 
 
+def _early_gate(source: Source, recipe: Recipe) -> str | None:
+    """Return the SQL condition for the samples whose media are read at all, or None for all."""
+    # A learned score may have labels for rejected samples, and all references must be compared.
+    is_learned = any(isinstance(operator, Learned) for operator in recipe.listed_operators)
+    condition = all_of(recipe.decide.early_rules)
+    if condition is None or is_learned or source.reference:
+        return None
+    # The first image of several edits in a row decides whether they are held out for validation.
+    return f'{condition} OR "group" IS NOT NULL'
+
+
 def _hashing_group(recipe: Recipe) -> ScoreGroup | None:
-    """Return the first score group if it reads every sample, so that it can hash their contents."""
+    """Return the first score group if it has no gate, so that it can hash the samples' contents."""
     is_ungated = bool(recipe.scores) and gate_sql(recipe, recipe.scores[0]) is None
     return recipe.scores[0] if is_ungated else None
 
@@ -169,13 +188,17 @@ def score_sources(
         for source, record in zip(sources, samples, strict=True):
             earlier = (screens[source.name] if screens else ()) + tables[source.name]
             hashes_contents = group is _hashing_group(recipe)
-            gate = _gate_for(source, recipe, group)
+            early_gate = _early_gate(source, recipe)
+            gate = early_gate if hashes_contents else _gate_for(source, recipe, group)
             rows = create_input(source, record, earlier, gate, hashes_contents=hashes_contents)
-            passes_kept = group.gate == RULES_GATE
+            passes_kept = group.gate == RULES_GATE or bool(hashes_contents and early_gate)
             if overrides is not None and (passes_kept or scores_corrections):
                 own_overrides = _select_parts(overrides, record)
                 rows = replace(rows, overrides=own_overrides, passes_kept=passes_kept)
             phase = _score_phase(group.name, group.pool, schema, operators, rows)
+            if early_gate and not passes_kept:
+                # With its own filter, the table finds the rows of an earlier, looser rule again.
+                phase = replace(phase, row_filter=f"{phase.row_filter or ''} after {early_gate}")
             if scores_corrections:
                 # Other datasets with this source keep their own version of the table.
                 row_filter = f"{phase.row_filter or ''} with the captions of {recipe.dataset}"
@@ -250,7 +273,8 @@ def _gate_for(source: Source, recipe: Recipe, group: ScoreGroup) -> str | None:
 def _find_followers(recipe: Recipe, group: ScoreGroup, rows: SampleInput) -> tuple[Follower, ...]:
     """Return the later groups that may run in the pass of ``group``, whose input is ``rows``.
 
-    Their gates must not need the result of a model, because images are dropped before the GPU.
+    Images are dropped before the GPU, so a gate cannot wait for the result of a model. Decoding a
+    clip again costs more than scoring its few frames in vain, so the other rules suffice for clips.
     """
     known_columns = set(SAMPLES.names)
     for operator in split_stages(recipe.score_operators(group)).before:
@@ -269,7 +293,19 @@ def _find_followers(recipe: Recipe, group: ScoreGroup, rows: SampleInput) -> tup
             followers.append(Follower(phase))
         elif columns_of(gate) <= known_columns:
             followers.append(Follower(phase, partial(passes_gate, gate)))
+        elif _may_score_in_vain(recipe, group, later):
+            rules = gate_rules(recipe, (*SAMPLES.names, *columns_of(gate)))
+            known_gate = all_of(rule for rule in rules if rule.columns <= known_columns)
+            followers.append(Follower(phase, partial(passes_gate, known_gate or "true")))
     return tuple(followers)
+
+
+def _may_score_in_vain(recipe: Recipe, group: ScoreGroup, later: ScoreGroup) -> bool:
+    """Return whether the next group of clips only needs the frames that ``group`` decodes."""
+    is_next = recipe.scores.index(later) == recipe.scores.index(group) + 1
+    reads = {name for operator in recipe.score_operators(later) for name in operator.reads}
+    has_rules = later.gate == RULES_GATE
+    return recipe.modality.is_streamed and is_next and has_rules and ALL_IMAGES.name not in reads
 
 
 def score_source(

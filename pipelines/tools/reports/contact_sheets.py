@@ -15,10 +15,13 @@ import pyarrow.compute as pc
 
 from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.video.previews import small_video
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.sources.contents import identify_contents
 from nextscale.pipelines.sources.image_files import read_image_files
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
@@ -116,12 +119,16 @@ def read_samples(
     samples = look_up(con, dataset, ids)
     for source in sources:
         rows = samples.filter(pc.equal(samples["source"], source.name))
+        has_takedowns = bool(source.workspace) and forgotten.exist(Storage(source.workspace))
         for start in range(0, len(rows), LOAD_ROWS):
             batch = rows.slice(start, LOAD_ROWS)
             if blocklist:
                 errors = blocklist(read_image_files(source, batch))["error"]
                 batch = batch.drop_columns("error").append_column("error", errors)
-            yield from read_media(source, batch).to_pylist()
+            batch = read_media(source, batch)
+            if has_takedowns:  # No run has read the samples that a rule rejects without media.
+                batch = identify_contents(Storage(source.workspace), source, batch)
+            yield from batch.to_pylist()
 
 
 def _preview(process: VideoProcess, source: Source, row: dict[str, Any], *, play: bool) -> Preview:

@@ -218,13 +218,16 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -
     yield ""
 
     yield from _funnel_table(
-        subset, dict(before.steps(current.config.rules)), dict(after.steps(proposed.rules))
+        subset,
+        dict(before.steps(current.config.applied_rules)),
+        dict(after.steps(proposed.applied_rules)),
     )
     num_unscored = after.num_missing - before.num_missing
-    if num_unscored > 0 and any(group.gate == RULES_GATE for group in recipe.scores):
+    has_gate = any(group.gate == RULES_GATE for group in recipe.scores)
+    if num_unscored > 0 and (has_gate or current.config.early_rules):
         yield (
             f"{subset.format(num_unscored)} more samples lack a score. `curate` scores those that "
-            "`gate: rules` has skipped, and may keep them."
+            "it has skipped because of a rule, and may keep them."
         )
     if any(topic is not None for topic in before.passed | after.passed):
         yield ""

@@ -28,6 +28,7 @@ class CaptionCount(NamedTuple):
     is_complete: bool = False  # Whether all samples were counted.
     other_fields: tuple[str, ...] = ()  # The metadata fields that may contain better captions.
     has_faces: bool = False  # Whether the metadata has bounding boxes of faces.
+    fields: frozenset[str] = frozenset()  # The names of all fields of the metadata.
     size_bytes: int = 0  # The size of all listed files, without the media that tables refer to.
     errors: tuple[str, ...] = ()  # The messages of the samples that cannot be indexed.
 
@@ -60,8 +61,10 @@ def count_captions(source: Source) -> CaptionCount:
 
     # Suggest the fields that are named like captions, or any text field if no caption is usable.
     fields = set()
+    all_fields = set()
     for sample in samples:
         for name, value in json.loads(sample.get("metadata") or "{}").items():
+            all_fields.add(name)
             if isinstance(value, str | list) and ("caption" in name or not num_usable):
                 fields.add(name)
     fields.discard(SEVERAL)  # This field only collects the captions that are already read.
@@ -74,6 +77,7 @@ def count_captions(source: Source) -> CaptionCount:
         is_complete=is_complete,
         other_fields=tuple(suggestions[:MAX_FIELDS]),
         has_faces=has_faces(samples),
+        fields=frozenset(all_fields),
         size_bytes=sum(file_sizes.values()),
         errors=tuple(errors),
     )

@@ -37,6 +37,7 @@ from nextscale.pipelines.tools.workspace.yaml_text import remove_entries, set_va
 
 # Starters with these sections are adapted to the captions that exist.
 CAPTIONS = "\ncaptions:"
+KOALA_SCORES = ("motion_score", "clarity_score", "aesthetic_score")
 TRANSITIONS = "\ntransitions:"
 JUDGE = "use: judge"  # A starter with this operator can use a server too.
 # The score group and the rule against unsafe images, which are comments in the starters.
@@ -150,6 +151,9 @@ def create_recipe(
         notes += origin.describe_level()
     if paper:
         options = replace(options, is_paper=True, level=origin.level)
+    if paper and _has_section(modality, TRANSITIONS):
+        options, table_notes = _adapt_to_clip_table(options, layout, count)
+        notes += table_notes
     if _has_captions(modality):
         options, caption_notes = _adapt_to_captions(
             options, modality, count, captions=captions, is_offline=offline
@@ -292,6 +296,26 @@ def _adapt_to_crawl(
     return options, [note, *crawl.describe_level()]
 
 
+def _adapt_to_clip_table(
+    options: StarterOptions, layout: Layout, count: CaptionCount
+) -> tuple[StarterOptions, list[str]]:
+    """Return the options and notes with which the paper's recipe uses given cuts and scores."""
+    has_spans = "start_column" in layout.settings
+    has_scores = count.fields.issuperset(KOALA_SCORES)
+    notes = []
+    if has_spans or has_scores:  # A score describes the whole row.
+        notes.append(
+            "each row of the table is one clip, and those above 20 s are rejected. To search for "
+            "cuts instead, add `shots: {max_clip_s: 10}` to `clips`"
+        )
+    if has_scores:
+        notes.append(
+            "the paper's thresholds apply before any clip is decoded: motion_score > 4, "
+            "clarity_score > 0.7 and aesthetic_score > 4.3. Our scores judge the rows without them"
+        )
+    return replace(options, has_spans=has_spans, has_clip_scores=has_scores), notes
+
+
 def _adapt_to_captions(
     options: StarterOptions,
     modality: Modality,
@@ -327,7 +351,7 @@ def _adapt_to_captions(
     if count.errors and count.num_samples + len(count.errors) > READ_SAMPLES:
         # `prove` has only seen the first samples.
         notes.append(f"warning: {len(count.errors):,} more fail, such as {count.errors[-1][:300]}")
-    if count.num_usable and has_clips:
+    if count.num_usable and has_clips and not (options.has_spans or options.has_clip_scores):
         notes.append(
             "only a video that is one shot passes its caption on to its clips. The clips of other "
             "videos have no given caption, and keep the text as `video_caption` in their metadata"

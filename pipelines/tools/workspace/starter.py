@@ -21,6 +21,7 @@ from nextscale.pipelines.tools.workspace.yaml_text import (
 _OPERATORS = "scores.models.operators"
 _ENCODER_OPERATORS = ("image_type", "overlays", "web_junk", "similarity", "image_embedding")
 _WATERMARK_RULES = ("decide.rules.tiled_watermark", "decide.rules.watermark")
+_GIVEN_SCORE_RULES = ("slow", "unclear", "ugly", "clarity.unless", "aesthetic.unless")
 _ENCODER_RULES = (
     *("shaken", "tiled_watermark", "watermark", "collage"),
     *("placeholder", "icon_sheet", "lone_logo", "screenshot", "advert"),
@@ -42,6 +43,8 @@ class StarterOptions:
     allow_no_text: bool = False  # Whether images without a caption are kept.
     is_crawl: bool = False  # Whether the images come from the web, and need stricter rules.
     is_paper: bool = False  # Whether the recipe has the steps of the paper's section 5.2 or 5.4.
+    has_spans: bool = False  # Whether a table has the start and the end of each clip.
+    has_clip_scores: bool = False  # Whether the clips have the three scores of Koala-36M.
     url_sql: str = ""  # An SQL expression for an image's URL, if the samples have one.
     level: int = 256  # The resolution of the documents.
     blur_boxes: str = ""  # The field of the metadata with boxes to blur, if there is one.
@@ -144,11 +147,7 @@ def _remove_unavailable(text: str, options: StarterOptions) -> str:
 def _adapt_videos(text: str, options: StarterOptions) -> str:
     """Adapt the starter for videos, or replace it by the paper's recipe."""
     if options.is_paper:
-        # The user's videos replace the table of Koala-36M, and are cut into shots first.
-        paper = copy_entries(PAPER_VIDEOS.read_text(encoding="utf-8"), text, "sources", "clips")
-        paper = copy_entries(paper, text, "decide.rules.small")  # It suits the default level.
-        text = remove_entries(paper, "decide.rules.slow")
-        return set_value(text, "documents.level", str(options.level))
+        return _adapt_papers_videos(text, options)
     if not options.has_encoder:
         text = remove_entries(text, "encoder", "scores.models", *_WATERMARK_RULES)
     if options.server or options.has_captioner:
@@ -157,6 +156,21 @@ def _adapt_videos(text: str, options: StarterOptions) -> str:
     if options.server and not options.has_encoder:
         return remove_entries(text, "transitions.operator.caption_encoder")
     return text
+
+
+def _adapt_papers_videos(starter: str, options: StarterOptions) -> str:
+    """Return the paper's recipe with the starter's source instead of the table of Koala-36M."""
+    text = PAPER_VIDEOS.read_text(encoding="utf-8")
+    # The starter's rule `small` suits the default level.
+    text = copy_entries(text, starter, "sources", "decide.rules.small")
+    text = set_value(text, "documents.level", str(options.level))
+    if options.has_clip_scores:
+        return copy_entries(text, starter, "clips.probe")
+
+    text = copy_entries(text, starter, "clips")
+    text = re.sub(r"(?m)^ +# .* Koala-36M\. .*\n", "", text)  # This line introduces the rules.
+    text = remove_entries(text, *(f"decide.rules.{name}" for name in _GIVEN_SCORE_RULES))
+    return remove_entries(text, "clips.shots") if options.has_spans else text
 
 
 def _adapt_edits(text: str, options: StarterOptions) -> str:

@@ -33,8 +33,10 @@ from nextscale.pipelines.sources import read
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score_source, score_sources
+from nextscale.pipelines.tools.reports.contact_sheets import read_samples
 from nextscale.pipelines.tools.reports.what_if import what_if_lines
 from nextscale.pipelines.tools.workspace import init
+from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from tests.pipelines.conftest import this_process
 from tests.scenes import query
 
@@ -274,6 +276,74 @@ def test_rejected_images_reach_the_model_after_an_override_or_a_relaxed_rule(cur
     assert (curate(make_recipe(overrides=overrides)), take_inferred()) == ([81, 82], [80])
     rules = [{"name": "narrow", "keep": "width >= 82"}, RULES[1]]
     assert (curate(make_recipe(overrides=overrides, rules=rules)), take_inferred()) == ([81], [82])
+
+
+def by_name(min_width):
+    """Return a rule that needs no media."""
+    return {"name": "name", "keep": f"left(key, 2)::INT >= {min_width}"}
+
+
+def reasons_by_width(recipe):
+    return dict(query(recipe, "SELECT left(key, 2)::INT, reason FROM results"))
+
+
+@pytest.mark.parametrize("gate", [None, "rules", "coalesce(width, 1) > 0"])
+def test_a_rule_without_media_applies_before_they_are_read(curate_here, counts, gate):
+    reads, _ = counts
+
+    def curate(min_width, **sections):
+        """Return the images that are read, and those that reach the model."""
+        reads.clear()
+        Path("log").write_text("")
+        rules = [RULES[1], by_name(min_width)]
+        recipe = make_recipe(model(gate=gate), rules=rules, **sections)
+        curate_here(recipe)
+        rejected = {width for width, reason in reasons_by_width(recipe).items() if reason == "name"}
+        assert rejected.isdisjoint(reads)
+        return sorted(rejected), take_inferred()
+
+    assert curate(84) == ([80, 81, 82, 83], [84, 85, 86, 87])
+    assert curate(86) == ([80, 81, 82, 83, 84, 85], [])
+    assert curate(82) == ([80, 81], [82, 83])  # The stricter rule has lost no scores.
+    Path("overrides.csv").write_text("80.png,keep")
+    assert curate(82, overrides=os.path.abspath("overrides.csv")) == ([81], [80])
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"top": 0.5, "by": "clarity"},
+        {"keep": "exact_group_size < 2"},
+        {"keep": "NOT exact_duplicate"},
+    ],
+)
+def test_the_same_samples_are_kept_as_if_all_were_read(curate_here, rule):
+    Path("data/80.png").write_bytes(Path("data/87.png").read_bytes())
+    late = {"name": "name", "keep": f"{by_name(82)['keep']} AND width > 0"}
+    kept = []
+    for workspace, by_key in (("early", by_name(82)), ("late", late)):
+        rules = [{"name": "other", **rule}, by_key]
+        recipe = make_recipe(workspace=workspace, rules=rules, duplicates={"perceptual": None})
+        curate_here(recipe)
+        kept.append({width for width, reason in reasons_by_width(recipe).items() if not reason})
+    assert kept[0] == kept[1]
+
+
+def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copies(curate_here):
+    Path("data/80.png").write_bytes(Path("data/87.png").read_bytes())
+    Path("data/81.png").write_bytes(Path("data/86.png").read_bytes())
+    recipe = make_recipe(rules=[by_name(82)])
+    curate_here(recipe)
+
+    request = Request(where="key IN ('80.png', '86.png')", with_copies=True)
+    assert forget_samples(recipe, request)
+    curate_here(recipe)
+    keys = [key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")]
+    assert sorted(keys) == ["82.png", "83.png", "84.png", "85.png"]
+
+    [(unread_copy,)] = query(recipe, "SELECT sample_id FROM samples WHERE key = '81.png'")
+    [row] = read_samples(nextscale.connect(recipe), recipe.sources, "d", [unread_copy])
+    assert (row["bytes"], row["error"]["type"]) == (None, "forgotten")
 
 
 @pytest.mark.parametrize(

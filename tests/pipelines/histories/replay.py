@@ -319,7 +319,7 @@ class Replay:
             self._forget_rows(where, set(self.model.owners_by_caption[caption]), with_copies)
 
     def forget_left_out(self) -> None:
-        """Forget a row that no run has read. Its copies must go too, unless there is a warning."""
+        """Forget a row that no run has read. Its copies must go too."""
         model = self.model
         unread = [s for s in model.left_out if s.id not in model.contents_by_id]
         if not unread:
@@ -328,9 +328,7 @@ class Replay:
         request = ("--where", f"sample_id = '{sample.id}'", "--keep-copies", "--yes")
         self.driver.run_command("forget", *request)
         model.forgotten_keys.add(model.key_of(sample))
-        # Despite the warning, a row that names the same file is recognised as a duplicate.
-        if "warning" not in self.driver.output or "includes the duplicate" in self.driver.output:
-            self._note_removal({model.parts_of(sample.row.content).whole})
+        self._note_removal({model.parts_of(sample.row.content).whole})
 
     def forget_item(self, number: int, with_copies: bool) -> None:
         item = self.model.inputs.items[number]

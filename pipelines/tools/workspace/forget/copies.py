@@ -5,16 +5,25 @@ contains a whole requested sample is an *identical* copy, such as a conversation
 photograph. A sample that only has one file of it is *related*, such as a page with the same logo.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.schema import CONTENT_HASHES, PATH_HASH_PREFIX, Content
 from nextscale.infra.sql.queries import quote, scan_files
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
-from nextscale.pipelines.tools.workspace.forget.stored import Stored
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.engine.id_search import Ids, Rows, find_rows
+from nextscale.pipelines.engine.pool import is_left_out
+from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.tools.workspace.forget.stored import READ_NOW, Stored
 
+_READ_ROWS = 64  # The media of this many samples are in memory at once.
 _FIND_CONTENTS = """
     SELECT DISTINCT sample_id, content_hash, start_s, end_s, is_whole, is_current, is_read
     FROM stored_contents WHERE sample_id IN (FROM ids)
@@ -49,6 +58,38 @@ def find_contents(stored: Stored, ids: Iterable[str]) -> dict[str, list[Holding]
         holding = Holding(id_, Content(*content), is_whole, is_current, is_read)
         holdings.setdefault(id_, []).append(holding)
     return holdings
+
+
+def read_contents(stored: Stored, sources: Sequence[Source], ids: frozenset[str]) -> None:
+    """Hash the media of these samples of the ``sources``, and add them to ``stored_contents``."""
+    storage = stored.storage
+    for source in sources:
+        samples = load_record(storage, Tables.SAMPLES.of(source.name))
+        found = find_rows(storage, samples.paths() if samples else (), {"sample_id": Ids(ids)})
+        tasks = ((storage, source, path, rows) for path, rows in found.items())
+        for hashed in parallel_map(_hash_rows, tasks):
+            stored.con.register("hashed", hashed)
+            stored.con.execute(f"""
+                INSERT INTO {READ_NOW} BY NAME
+                SELECT source, sample_id, unnest(hashes, recursive := true),
+                    generate_subscripts(hashes, 1) = 1 AS is_whole,
+                    true AS is_read, true AS is_current
+                FROM hashed
+            """)
+
+
+def _hash_rows(storage: Storage, source: Source, path: str, rows: Rows) -> pa.Table:
+    """Return the source, id and content ``hashes`` for some rows of a part of the samples."""
+    samples = storage.read_rows(path, rows)
+    # A subset only hides a sample, whose media are still there.
+    errors = pc.if_else(is_left_out(samples), None, samples["error"])
+    samples = samples.set_column(samples.column_names.index("error"), "error", errors)
+    hashes = []
+    for start in range(0, len(samples), _READ_ROWS):
+        loaded = read_media(source, samples.slice(start, _READ_ROWS))
+        hashes += source.modality.hash_contents(source, loaded)
+    column = pa.array(hashes, CONTENT_HASHES.type)
+    return samples.select(["source", "sample_id"]).append_column("hashes", column)
 
 
 def present_contents(holdings: list[Holding]) -> list[Holding]:

@@ -180,6 +180,7 @@ def _select(recipe: Recipe, request: Request, names: list[str]) -> Removal:
         names,
         with_copies=request.with_copies,
         dataset=recipe.dataset,
+        sources=recipe.sources,
     )
     if not removal.samples:
         advice = _describe_untested(removal) if removal.untested else METADATA
@@ -281,9 +282,9 @@ def _print_plan(storage: Storage, removal: Removal, places: Places, exports: lis
 
     if removal.unread:
         print(
-            f"warning: no run has read {_shorten(removal.unread)}, so their duplicates are not "
-            "recognised. To find these too, run `nextscale curate` before `forget`, with a recipe "
-            "whose subset includes the samples"
+            f"warning: no run has scored {_shorten(removal.unread)}, so their near-duplicates are "
+            "not recognised, and no copies at all if this recipe lacks their source. To find "
+            "these too, first run `nextscale curate` with a subset and rules that admit them"
         )
     if removal.untested:
         print(f"warning: {_describe_untested(removal)}")

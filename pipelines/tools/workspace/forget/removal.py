@@ -19,6 +19,7 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.pipelines.engine.id_search import Ids, read_matches
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.tools.workspace.forget.condition import Matches, match_condition
 from nextscale.pipelines.tools.workspace.forget.copies import (
     Holding,
@@ -27,6 +28,7 @@ from nextscale.pipelines.tools.workspace.forget.copies import (
     find_holders,
     find_near_duplicates,
     present_contents,
+    read_contents,
     replaced_contents,
 )
 from nextscale.pipelines.tools.workspace.forget.documents import (
@@ -81,7 +83,7 @@ class Removal:
     ambiguous: frozenset[str] = frozenset()  # They are included by a key of several sources.
     related: frozenset[str] = frozenset()  # They are similar or share a file, and are not included.
     returning: frozenset[str] = frozenset()  # They are included, but the next run adds them again.
-    unread: frozenset[str] = frozenset()  # They are included, but their content is unknown.
+    unread: frozenset[str] = frozenset()  # They are included, but no run has scored them.
 
     def __or__(self, other: "Removal") -> "Removal":
         """Merge two takedowns by taking the union of each field."""
@@ -127,6 +129,7 @@ def select_samples(
     *,
     with_copies: bool,
     dataset: str = "",
+    sources: Sequence[Source] = (),
 ) -> Removal:
     """Resolve a takedown request to the samples to remove, without changing the workspace.
 
@@ -137,6 +140,7 @@ def select_samples(
         with_copies: Whether to include near-duplicates, and samples that share a file with a
             requested one. Identical samples are always included.
         dataset: The dataset whose scores are the current ones, if several share a table.
+        sources: The sources from which requested samples are read, if no run has read them.
 
     Raises:
         ConfigError: The condition is invalid, or a name is unknown.
@@ -145,6 +149,8 @@ def select_samples(
         matches = Matches() if where is None else match_condition(stored, where)
         named = _match_names(stored, names)
         requested = matches.current | matches.hidden | matches.changed | named.samples
+        unscored = requested - _find_scored(stored, requested)
+        read_contents(stored, sources, unscored)
         holdings, replaced = _find_requested_contents(stored, matches, named.samples)
 
         chosen = requested - replaced
@@ -156,7 +162,6 @@ def select_samples(
             for sample_holdings in find_contents(stored, near_duplicates).values():
                 holdings += present_contents(sample_holdings)
             reach = _follow_exports(stored, chosen, replaced, holdings, with_shared_files=True)
-        unread = chosen - {holding.sample_id for holding in holdings if not holding.is_path}
         related = (near_duplicates | reach.related) - reach.blocked - replaced
 
         samples = reach.blocked | reach.cleared
@@ -175,7 +180,7 @@ def select_samples(
             ambiguous=_name_samples(stored, named.ambiguous),
             related=_name_samples(stored, related, "true"),
             returning=_name_samples(stored, reach.cleared),
-            unread=_name_samples(stored, unread - _find_scored(stored, unread), _IS_READABLE),
+            unread=_name_samples(stored, unscored & chosen, _IS_READABLE),
         )
 
 

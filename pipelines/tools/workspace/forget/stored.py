@@ -32,6 +32,8 @@ from nextscale.pipelines.stages.pack.packed_versions import VERSIONS
 from nextscale.pipelines.tools.export.shards import list_exports, list_shard_lists
 
 _KINDS = frozenset({*former_samples.KINDS, Tables.LABELS})
+READ_NOW = "contents_read_now"
+"""The table whose rows are added to ``stored_contents``, for samples that no run has read."""
 
 
 @dataclass(frozen=True)
@@ -149,7 +151,9 @@ def _create_contents_view(stored: Stored, files: list[Files]) -> None:
     for is_current, groups in ((True, current), (False, earlier)):
         queries = filter(None, (select_contents(storage, group) for group in groups))
         selects += [f"SELECT *, {is_current} AS is_current FROM ({sql})" for sql in queries]
-    stored.con.execute(f"CREATE VIEW stored_contents AS {' UNION ALL '.join(selects)}")
+    stored.con.execute(f"CREATE TEMP TABLE {READ_NOW} AS FROM ({selects[0]}) LIMIT 0")
+    selects.append(f"FROM {READ_NOW}")
+    stored.con.execute(f"CREATE TEMP VIEW stored_contents AS {' UNION ALL '.join(selects)}")
 
 
 def list_document_files(storage: Storage, table: str) -> list[str]:

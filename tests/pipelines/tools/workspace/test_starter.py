@@ -48,11 +48,8 @@ def test_each_adaptation_of_the_image_starter_only_names_scores_that_it_computes
         assert recipe.captions.operator.asks_model == captions.get("has_captioner", False)
 
 
-@pytest.mark.parametrize(
-    ("media", "path", "not_copied"),
-    [("image", PAPER_IMAGES, []), ("video", PAPER_VIDEOS, ["slow"])],
-)
-def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media, path, not_copied):
+@pytest.mark.parametrize(("media", "path"), [("image", PAPER_IMAGES), ("video", PAPER_VIDEOS)])
+def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media, path):
     section = "captions" if media == "image" else "transitions"
     changes = {
         f"{section}.operator.base_url": "http://host/v1",
@@ -61,12 +58,24 @@ def test_init_only_sets_the_source_level_and_server_of_the_papers_recipes(media,
     if media == "video":
         changes["decide.rules.small.keep"] = "least(width, height) >= 256"
     stored = config.read(path, changes | {"documents.level": 256})
-    for entries in (stored["scores"], stored["decide"]["rules"]):
-        entries[:] = [entry for entry in entries if entry["name"] not in not_copied]
 
-    written = render(media, is_paper=True, has_captioner=True, server=SERVER)
+    written = render(media, is_paper=True, has_captioner=True, server=SERVER, has_clip_scores=True)
     for name in stored.keys() - {"sources", "clips", "train"}:
         assert written[name] == stored[name], name
+
+
+@pytest.mark.parametrize("has_spans", [False, True])
+def test_the_papers_recipe_for_clips_without_given_scores_does_not_name_them(has_spans):
+    options = StarterOptions(is_paper=True, server=SERVER, has_spans=has_spans)
+    text = render_starter(find_modality("video"), options)
+    assert "_score" not in text
+    recipe = build_recipe(yaml.safe_load(text))
+    check_rules(recipe)
+    assert (recipe.clips.shots is None) == has_spans
+    assert [rule.text for rule in recipe.decide.rules[-2:]] == [
+        "top 0.5 by clarity",
+        "top 0.6 by aesthetic",
+    ]
 
 
 @pytest.mark.parametrize(("media", "path"), [("image", PAPER_IMAGES), ("video", PAPER_VIDEOS)])
