@@ -15,17 +15,19 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.mixing.checks import check_mixture
 from nextscale.pipelines.mixing.components import (
+    Documents,
     MixResult,
-    build_datasets,
+    curate_datasets,
     hold_out,
-    pack,
     restore_default_documents,
     select_components,
+    tokenize_and_pack,
 )
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import open_session
 from nextscale.pipelines.stages.extract_codes.token_tables import note_demonstration_codes
+from nextscale.pipelines.stages.pack.spec import PackComponent
 
 
 def mix(
@@ -46,18 +48,21 @@ def mix(
     with explain_errors():
         recipes, later_recipes = check_mixture(mixture, path.parent, yes)
         with open_session([*recipes.values(), *later_recipes], ray_address, num_cpus):
-            # Ray Data: each dataset runs its own DAG, up to `extract_codes`.
-            build_datasets(recipes, later_recipes, yes=yes)
+            # Ray Data: each dataset runs its own DAG, without documents that may not be needed.
+            documents = curate_datasets(mixture, recipes, later_recipes, yes=yes)
+
+            def select(documents: Documents) -> list[PackComponent]:
+                # DuckDB: each component's `where` selects its documents.
+                components = select_components(mixture, recipes, documents)
+                # DuckDB: one validation split for all datasets.
+                return hold_out(mixture, components, recipes, later_recipes)
 
             account = Account(str(name), mixture.name)
             with leases.use_workspace(mixture.storage), charge_to(account):
                 forgotten.require_finished(mixture.storage)
-                # DuckDB: each component's `where` selects its documents.
-                components = select_components(mixture, recipes)
-                # DuckDB: one validation split for all datasets.
-                components = hold_out(mixture, components, recipes, later_recipes)
+                # Ray Data: `build_documents` and `extract_codes` until each share is filled.
                 # Ray tasks, on CPUs: WebDataset shards of packs that are balanced by FLOPs.
-                result = pack(mixture, components, recipes)
+                result = tokenize_and_pack(mixture, recipes, documents, select, yes=yes)
 
                 restore_default_documents(mixture, path.parent, recipes)
                 write_catalog(mixture.storage)

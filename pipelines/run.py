@@ -14,6 +14,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
@@ -47,7 +48,7 @@ from nextscale.pipelines.stages.context import STEPS, Run, SourcesChangedError, 
 from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
 )
-from nextscale.pipelines.stages.pack.spec import HAS_FACTS
+from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent
 from nextscale.pipelines.stages.train.train import train_config, train_packs
 from nextscale.pipelines.summary.funnel import funnel, packs_of
 from nextscale.pipelines.summary.rejections import loss_lines
@@ -109,23 +110,7 @@ def run(
     recipe = load_recipe(recipe)
     steps = select_steps(recipe, until)
     with explain_errors():
-        plan = check(recipe, with_tokens="tokenize" in steps)
-        train_config(recipe)  # Report mistakes in the `train` section before any work starts.
-        _check_level(recipe, plan, steps)
-        log_upgrades(recipe.storage, plan.outdated)
-        _warn_about_skewed_packs(recipe, name)
-        if not yes:
-            protect_results(recipe.storage, plan.outdated)
-
-        planned = [comparison.table.table for comparison in plan.outdated]
-        if planned and "pack" in steps:
-            planned.append(Tables.PACKS.of(recipe.tokens_name))
-        with open_run(recipe, name, ray_address, num_cpus, planned) as confirm_lease:
-            # Wait until the workers fit into the cluster, and prepare their models.
-            require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
-            tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name, yes=yes)
-        versions.remove_expired(recipe.storage, tables)
-
+        tables = update_recipe(recipe, steps, ray_address, num_cpus, yes=yes, name=name)
         packs = tables.get(Tables.PACKS.of(recipe.tokens_name))
         if packs is not None:
             note_demonstration_codes([recipe])
@@ -140,6 +125,40 @@ def run(
             tables={table: record.num_rows for table, record in tables.items()},
             packs=None if packs is None else recipe.storage.path(packs.table),
         )
+
+
+def update_recipe(
+    recipe: Recipe,
+    steps: Sequence[Step],
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
+    *,
+    yes: bool,
+    name: str = "",
+    components: Sequence[PackComponent] | None = None,
+) -> dict[str, TableRecord]:
+    """Check a recipe, update the tables of its steps, and return their records by table name.
+
+    ``components`` is as in `Run`. The other arguments and the errors are those of `run`.
+    """
+    plan = check(recipe, with_tokens="tokenize" in steps)
+    train_config(recipe)  # Report mistakes in the `train` section before any work starts.
+    _check_level(recipe, plan, steps)
+    log_upgrades(recipe.storage, plan.outdated)
+    _warn_about_skewed_packs(recipe, name)
+    if not yes:
+        protect_results(recipe.storage, plan.outdated)
+
+    planned = [comparison.table.table for comparison in plan.outdated]
+    if planned and "pack" in steps:
+        planned.append(Tables.PACKS.of(recipe.tokens_name))
+    with open_run(recipe, name, ray_address, num_cpus, planned) as confirm_lease:
+        # Wait until the workers fit into the cluster, and prepare their models.
+        require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
+        start = Run(recipe, listings=plan.listings, steps=steps, name=name, components=components)
+        tables = _update_tables(start, confirm_lease, yes=yes)
+    versions.remove_expired(recipe.storage, tables)
+    return tables
 
 
 def select_steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
@@ -191,18 +210,12 @@ def _warn_about_skewed_packs(recipe: Recipe, name: str) -> None:
 
 
 def _update_tables(
-    recipe: Recipe,
-    steps: Sequence[Step],
-    listings: Listings,
-    confirm_lease: Callable[[], None],
-    name: str,
-    *,
-    yes: bool,
+    start: Run[Recipe], confirm_lease: Callable[[], None], *, yes: bool
 ) -> dict[str, TableRecord]:
-    """Update the tables of the given steps, and return their records by table name.
+    """Update the tables of a run, and return their records by table name.
 
-    ``confirm_lease`` raises an error if the run has lost its lease on the workspace. ``name``
-    identifies the recipe in error messages. ``yes`` is as for `run`.
+    ``confirm_lease`` raises an error if the run has lost its lease on the workspace. ``yes`` is as
+    for `run`.
     """
     tables: dict[str, TableRecord] = {}
     current_stage = ""
@@ -216,16 +229,14 @@ def _update_tables(
             logger.info(stage)  # This is the heading of the progress lines that follow.
             current_stage = stage
         if not yes:
-            protect_paid_results(recipe, table)
+            protect_paid_results(start.recipe, table)
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 
     try:
-        run_dag(
-            Run(recipe, update, listings, steps, watches_sources="tokenize" in steps, name=name)
-        )
+        run_dag(replace(start, action=update, watches_sources="tokenize" in start.steps))
     except SourcesChangedError as changed:
-        run_dag(Run(recipe, update, changed.listings, steps, name=name))
+        run_dag(replace(start, action=update, listings=changed.listings))
     return tables
 
 

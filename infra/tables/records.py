@@ -36,6 +36,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.loaded_code import source_of
 from nextscale.infra.plugins import is_built_in
 from nextscale.infra.recipe_paths import as_written
@@ -56,6 +57,8 @@ LACKS_ROWS = "lacks_rows"
 
 The table is then outdated, even if its inputs return to the versions that it was computed from.
 """
+ONLY_NEEDED = " as far as mixtures need them"
+"""The `TableRecord.row_filter` of documents ends like this if they lack kept samples."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,16 @@ class TableRecord:
     @property
     def num_failed(self) -> int:
         return sum(part.num_failed for part in self.parts)
+
+    @property
+    def has_only_needed(self) -> bool:
+        """Whether the table only has the documents that mixtures have needed."""
+        return (self.row_filter or "").endswith(ONLY_NEEDED)
+
+    def require_all_documents(self) -> None:
+        """Raise ConfigError if the table `has_only_needed` documents."""
+        if self.has_only_needed:
+            raise ConfigError(f"{self.table} only has what mixtures need: run `nextscale curate`")
 
     @cached_property
     def version(self) -> str:

@@ -186,6 +186,7 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
         storage, record, paths = table_files(table, "documents")
         if not Tables.DOCUMENTS.includes(record.table):
             raise ConfigError(f"documents: {table} is not a table of documents: check the path")
+        record.require_all_documents()
         files += [(storage, path) for path in paths]
         kind, dataset, _ = parse_table(record.table)
         workspace = storage.root.removesuffix(f"/{kind}")

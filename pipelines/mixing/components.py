@@ -1,6 +1,6 @@
 """The stages of a mixture: from the DAGs of its datasets to packs with all of them."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -8,14 +8,27 @@ from typing import NamedTuple
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, hide_table, save_record
+from nextscale.infra.tables.records import TableRecord, hide_table, load_record, save_record
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
+from nextscale.pipelines.engine.table import (
+    is_up_to_date,
+    load_existing,
+    load_input,
+    load_stored,
+    materialize,
+    stored,
+)
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent, load_dataset_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import compare_recipe, run
+from nextscale.pipelines.run import (
+    compare_recipe,
+    log_kept_samples,
+    run,
+    select_steps,
+    update_recipe,
+)
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.deduplicate import deduplicate
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
@@ -31,11 +44,15 @@ from nextscale.pipelines.stages.pack.mixture import (
     mixture_table,
     validation_table,
 )
+from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction
 from nextscale.pipelines.stages.pack.removals import count_removals
-from nextscale.pipelines.stages.pack.spec import PackComponent
+from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score
-from nextscale.pipelines.summary.rejections import count_documents
+from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
+
+Documents = dict[str, TableRecord]
+"""The documents from which each table of tokens is computed, by its `Recipe.tokens_name`."""
 
 
 class MixResult(NamedTuple):
@@ -48,12 +65,13 @@ class MixResult(NamedTuple):
     removals: dict[str, dict[str, int]]  # The result of `count_removals` for each component.
 
 
-def build_datasets(
-    recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe], *, yes: bool
-) -> None:
+def curate_datasets(
+    mixture: Mixture, recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe], *, yes: bool
+) -> Documents:
     """Run the DAG of each component's dataset up to its tokens. ``yes`` is as for `run`.
 
-    The ``later_recipes`` are not packed. They are only curated, to find their held-out samples.
+    If a `where` or a budget may leave documents out, none are added yet. The ``later_recipes`` are
+    not packed. They are only curated, to find their held-out samples.
 
     Raises:
         ConfigError: A component's dataset has no documents.
@@ -62,24 +80,142 @@ def build_datasets(
         run(recipe, "curate", yes=yes)
     datasets = distinct_datasets(recipes)
     _calibrate_on_all(datasets, yes=yes)
+    selective = _selective_components(mixture, recipes)
+    documents = {}
     for recipe in datasets:
-        run(recipe, "tokenize", yes=yes)
-        if not count_documents(recipe):
+        is_selective = any(recipes[name].tokens_name == recipe.tokens_name for name in selective)
+        documents |= _tokenize(recipe, () if is_selective else None, yes=yes)
+        if not (has_kept_samples(recipe) if is_selective else count_documents(recipe)):
             raise ConfigError(
                 f"dataset {recipe.dataset} has no documents: apply the fix above, or remove its "
                 "component"
             )
+    return documents
 
 
-def select_components(mixture: Mixture, recipes: Mapping[str, Recipe]) -> list[PackComponent]:
+def select_components(
+    mixture: Mixture, recipes: Mapping[str, Recipe], documents: Documents
+) -> list[PackComponent]:
     """Return the tokens of each component, with the decisions that select its documents."""
     components = []
     for component in mixture.components:
         recipe = recipes.get(component.name)
-        if recipe and _has_other_level(recipe, recipes.values()):
-            _select_documents(recipe)
+        if recipe:  # Another component may have written the documents at another level since.
+            save_record(mixture.storage, documents[recipe.tokens_name])
         components.append(_prepare_component(mixture, component, recipe))
     return components
+
+
+def tokenize_and_pack(
+    mixture: Mixture,
+    recipes: Mapping[str, Recipe],
+    documents: Documents,
+    select: Callable[[Documents], list[PackComponent]],
+    *,
+    yes: bool,
+) -> MixResult:
+    """Build and tokenize the documents that the components need, and write the packs.
+
+    Args:
+        mixture: The mixture.
+        recipes: The recipe of each component that has one.
+        documents: The result of `curate_datasets`.
+        select: Returns the components, with the tokens that exist for these documents.
+        yes: As for `run`.
+    """
+    components = select(documents)
+    names = _selective_components(mixture, recipes)
+    unchanged = _with_prefixes(mixture, components, _stored_fractions(mixture))
+    if not names or _has_packs(mixture, unchanged, recipes):
+        return _pack(mixture, unchanged if names else components, recipes)
+
+    fractions = _first_fractions(mixture, components, names)
+    while True:
+        extended = {recipes[name].tokens_name: recipes[name] for name in names}
+        for tokens_name, recipe in extended.items():
+            needing = [
+                component
+                for component in _with_prefixes(mixture, components, fractions)
+                if component.prefix and recipes[component.name].tokens_name == tokens_name
+            ]
+            documents = documents | _tokenize(recipe, needing, yes=yes)
+        components = select(documents)
+        try:
+            return _pack(mixture, _with_prefixes(mixture, components, fractions), recipes)
+        except ShortPrefixError as error:
+            fractions |= error.fractions
+            names = list(error.fractions)
+
+
+def _tokenize(
+    recipe: Recipe, components: Sequence[PackComponent] | None, *, yes: bool
+) -> Documents:
+    """Update a dataset up to its tokens, as far as the ``components`` need them, or else fully."""
+    tables = update_recipe(recipe, select_steps(recipe, "tokenize"), yes=yes, components=components)
+    if not components:  # Later passes would repeat these lines.
+        log_kept_samples(recipe)
+    return {recipe.tokens_name: tables[Tables.DOCUMENTS.of(recipe.dataset)]}
+
+
+def _selective_components(mixture: Mixture, recipes: Mapping[str, Recipe]) -> list[str]:
+    """Return the names of the components whose tokens may lack some documents."""
+    with_recipe = [component for component in mixture.components if component.name in recipes]
+    complete = {
+        recipes[component.name].tokens_name
+        for component in with_recipe
+        if component.where is None and mixture.num_tokens is None
+    }
+    return [item.name for item in with_recipe if recipes[item.name].tokens_name not in complete]
+
+
+def _first_fractions(
+    mixture: Mixture, components: Sequence[PackComponent], names: Sequence[str]
+) -> dict[str, float]:
+    """Return the prefix with which each of the named components starts."""
+    fractions = dict.fromkeys(names, 1.0)
+    total_share = sum(component.share for component in components)
+    for component in components:
+        if mixture.num_tokens is not None and component.name in names:
+            num_tokens = mixture.num_tokens * component.share / total_share
+            num_samples = component.decisions[0].num_rows
+            token_cap = mixture.packing.token_cap
+            fractions[component.name] = first_fraction(num_tokens, num_samples, token_cap)
+    return fractions
+
+
+def _stored_fractions(mixture: Mixture) -> dict[str, float]:
+    """Return the prefixes from which the mixture's existing packs were written."""
+    packs = load_record(mixture.storage, Tables.PACKS.of(mixture.name))
+    components = packs.metadata["components"] if packs else ()
+    return {item["name"]: item["prefix"] for item in components if item.get("prefix")}
+
+
+def _with_prefixes(
+    mixture: Mixture, components: Sequence[PackComponent], fractions: Mapping[str, float]
+) -> list[PackComponent]:
+    """Give each component that has a fraction its prefix."""
+    return [
+        replace(component, prefix=Prefix(fractions[component.name], number, mixture.packing.seed))
+        if component.name in fractions
+        else component
+        for number, component in enumerate(components)
+    ]
+
+
+def _has_packs(
+    mixture: Mixture, components: Sequence[PackComponent], recipes: Mapping[str, Recipe]
+) -> bool:
+    """Return whether the packs of these components are up to date."""
+    table = _describe_packs(mixture, components, recipes)
+    return is_up_to_date(table, stored(mixture.storage, table))
+
+
+def _describe_packs(
+    mixture: Mixture, components: Sequence[PackComponent], recipes: Mapping[str, Recipe]
+) -> PackTable:
+    # All recipes with images use the same tokenizer. Text recipes have no resolution (`level`).
+    tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.has_images), None)
+    return mixture_table(mixture, components, tokenizer)
 
 
 def hold_out(
@@ -99,14 +235,12 @@ def hold_out(
     return [replace(component, held_out=(record,)) for component in components]
 
 
-def pack(
+def _pack(
     mixture: Mixture, components: list[PackComponent], recipes: Mapping[str, Recipe]
 ) -> MixResult:
     """Write the training and the validation packs from tokens that are up to date."""
     storage = mixture.storage
-    # All recipes with images use the same tokenizer. Text recipes have no resolution (`level`).
-    tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.has_images), None)
-    table = mixture_table(mixture, components, tokenizer)
+    table = _describe_packs(mixture, components, recipes)
     packs = materialize(storage, table)
 
     validation = None
@@ -197,8 +331,8 @@ def _prepare_component(
             load_input(storage, decisions, Tables.SAMPLES.of(source.name))
             for source in recipe.sources
         )
-        stored = Run(recipe, load_stored)
-        scored = deduplicate(stored, score(stored, tuple(samples))).parts
+        loading = Run(recipe, load_stored)
+        scored = deduplicate(loading, score(loading, tuple(samples))).parts
         # A sample that a person keeps in the dataset does not belong to every component.
         scored = tuple(replace(part, overrides=None) for part in scored)
         rules = Decide(rules=(Rule(name="where", keep=component.where),))
@@ -211,14 +345,15 @@ def _prepare_component(
 def restore_default_documents(
     mixture: Mixture, folder: Path, recipes: Mapping[str, Recipe]
 ) -> None:
-    """Point ``documents/<dataset>`` back to the level (image size) of the dataset's own recipe.
+    """Point ``documents/<dataset>`` back to the documents of the dataset's own recipe.
 
-    A mixture may have written the documents at another level, but views, reports and tokenizer
-    training read the table by its name. Outdated documents are not restored.
+    A mixture may have written fewer documents, or at another level, but views, reports and
+    tokenizer training read the table by its name. Outdated documents are not restored.
     """
     for component in mixture.components:
         if component.recipe is None:
             continue
         original_recipe = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
-        if _has_other_level(original_recipe, recipes.values()):
+        documents = load_existing(mixture.storage, Tables.DOCUMENTS.of(original_recipe.dataset))
+        if documents.has_only_needed or _has_other_level(original_recipe, recipes.values()):
             _select_documents(original_recipe)

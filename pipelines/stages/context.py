@@ -11,6 +11,7 @@ from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.stages.inputs import ScoreColumns
+from nextscale.pipelines.stages.pack.spec import PackComponent
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 STEPS: tuple[Step, ...] = get_args(Step)
@@ -33,6 +34,8 @@ class Run(Generic[R]):
     # Whether to raise `SourcesChangedError` if the `listings` are outdated after the documents.
     watches_sources: bool = False
     name: str = ""  # The recipe's file, for commands in error messages.
+    # If they are given, only the documents are built that these components of a mixture need.
+    components: Sequence[PackComponent] | None = None
 
     def update(self, table: Table) -> TableRecord:
         """Apply the action to a table, and return the table's record."""

@@ -96,6 +96,7 @@ def find_subjects(
             documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
             if documents is None:
                 raise ConfigError("there are no documents: run `nextscale curate`")
+            documents.require_all_documents()
             with lazy_session(ray_address, num_cpus):
                 list_document_images(con, recipe.storage, documents)
             read = partial(read_document_images, recipe.storage, documents)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from nextscale.infra.draws import Purpose
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.infra.tables.records import ONLY_NEEDED, TableRecord, load_record
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.phase import Phase
@@ -109,6 +109,7 @@ def _choose_inversion_draw(recipe: ImageRecipe) -> Purpose:
     """
     stored = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
     former_tasks = recipe.documents.describe_tasks(Purpose.RESAMPLING)
-    if stored and stored.row_filter == former_tasks and not recipe.shared_draw_skews_tasks:
+    tasks = (stored.row_filter or "").removesuffix(ONLY_NEEDED) if stored else None
+    if tasks == former_tasks and not recipe.shared_draw_skews_tasks:
         return Purpose.RESAMPLING
     return Purpose.INVERSION

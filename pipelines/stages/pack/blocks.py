@@ -53,9 +53,8 @@ def split_blocks(component: PackComponent) -> list[Block]:
     process it alone. Such parts have the same ``origin``, which is the source part's name.
     """
     tokens = component.tokens
-    # If a source part was divided, the origins of its pieces have a suffix such as "/2of5".
     origins = (
-        re.sub(r"/\d+of\d+$", "", part.origin) or f"part/{number:05d}"
+        _source_part(part.origin) or f"part/{number:05d}"
         for number, part in enumerate(tokens.parts)
     )
     decision_parts = {}
@@ -93,9 +92,19 @@ def split_blocks(component: PackComponent) -> list[Block]:
         version = digest(
             block_tokens.row_spec, block_tokens.version, *decision_versions, *held_out_versions
         )
-        blocks.append(Block(origin.replace("/", "."), start, restricted, version))
+        blocks.append(Block(name_block(origin), start, restricted, version))
         start = stop
     return blocks
+
+
+def name_block(origin: str) -> str:
+    """Return the name of the block that contains a part."""
+    return _source_part(origin).replace("/", ".")
+
+
+def _source_part(origin: str) -> str:
+    """Remove the suffix, such as "/2of5", that the pieces of a divided source part have."""
+    return re.sub(r"/\d+of\d+$", "", origin)
 
 
 def read_columns(storage: Storage, record: TableRecord, columns: list[str]) -> pa.Table:

@@ -94,7 +94,7 @@ def write_mix(storage: Storage, packs: PackPhase, validation: PackPhase | None =
     shares = list(_component_shares(record, counts)) if is_mixture else []
     for number, component in enumerate(packs.components):
         cells = [cell for cell in counts.cells if cell.component == number]
-        num_documents = counts.num_documents[number]
+        num_documents = round(counts.num_documents[number] / component.fraction)
         own_shares = (
             *_task_shares(storage, component, cells),
             *_topic_shares(storage, component, cells),

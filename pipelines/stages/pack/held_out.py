@@ -275,19 +275,7 @@ def validation_packs(name: str, training: PackTable) -> PackTable:
 
     They contain each validation document once, and always with its prompt.
     """
-    # The decisions are dropped, because they determine how often each sample is repeated.
-    components = tuple(
-        replace(
-            component,
-            noise_variants=(),
-            decisions=(),
-            duplicates=None,
-            repeats=1,
-            max_epochs=1,
-            is_validation=True,
-        )
-        for component in training.components
-    )
+    components = tuple(component.validation for component in training.components)
     return replace(
         training,
         name=name,

@@ -186,6 +186,10 @@ def _write_slices(
                     repeats[start:stop],
                     first_repeat[start:stop],
                 )
+                prefix = block.component.prefix
+                if prefix and prefix.fraction < 1:  # Further repeats may come after missing tokens.
+                    uses = slices["doc_id"], slices["repeat"].to_numpy()
+                    slices = slices.filter(prefix.contains(*uses))
                 tables.append(slices)
 
     rows = pa.concat_tables(tables).combine_chunks()

@@ -19,6 +19,7 @@ from nextscale.pipelines.stages.pack.noise_variants import (
     noise_variant_table,
     vocabulary_of,
 )
+from nextscale.pipelines.stages.pack.prefixes import identify_prefix
 from nextscale.pipelines.stages.pack.selection import has_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions, with_duplicates
@@ -79,6 +80,11 @@ def load_component(
     variants = range(component.noise_variants)
     tables = [load_existing(storage, noise_variant_table(tokens, variant)) for variant in variants]
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset))
+    if component.tokens and documents is not None and documents.has_only_needed:
+        raise ConfigError(
+            f"component {component.name}: {documents.table} only has what other mixtures need. "
+            "Name its `recipe` instead of `tokens`, or run `nextscale run --until tokenize`"
+        )
     for table in tables:
         if documents is not None and not _is_computed_from(table, documents):
             raise ConfigError(
@@ -156,7 +162,7 @@ def mixture_table(
     vocabulary = vocabulary_of(tables[leading])
     return PackTable(
         name=mixture.name,
-        components=tuple(components),
+        components=tuple(identify_prefix(storage, component) for component in components),
         packing=mixture.packing,
         coefficients=cost_coefficients(mixture.cost_model, vocabulary, mixture.checkpointing),
         slicing=mixture.slicing,
@@ -174,7 +180,7 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
     """
     packs = validation_packs(training.name + VALIDATION_SUFFIX, training)
     components = tuple(
-        component
+        identify_prefix(storage, component)
         for component in packs.components
         if component.held_out and has_documents(storage, component, packs.packing.token_cap)
     )

@@ -33,6 +33,7 @@ from nextscale.pipelines.stages.pack.blocks import split_blocks
 from nextscale.pipelines.stages.pack.manifest import Epoch, Limits, Manifest, take_tokens
 from nextscale.pipelines.stages.pack.noise_variants import check_metadata
 from nextscale.pipelines.stages.pack.packed_versions import find_new
+from nextscale.pipelines.stages.pack.prefixes import EMPTY_GROWTH, ShortPrefixError, require_enough
 from nextscale.pipelines.stages.pack.spec import PackPhase
 from nextscale.pipelines.stages.pack.used_documents import find_unused
 
@@ -45,6 +46,7 @@ def plan_packs(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     Raises:
         ConfigError: There is nothing to pack, the tables are incompatible, or the mixture's weights
             cannot be met.
+        ShortPrefixError: A component needs more documents than have been tokenized for it.
     """
     metadata_path = f"{phase.folder}/_plan/plan.json"
     if not storage.exists(metadata_path):
@@ -52,7 +54,11 @@ def plan_packs(storage: Storage, phase: PackPhase) -> dict[str, Any]:
             # A noise variant is the same tokens table with other noise, so its metadata must match.
             for variant in component.noise_variants:
                 check_metadata(storage, variant, component.tokens)
-        storage.write_json(metadata_path, _write_plan(storage, phase))
+        try:
+            storage.write_json(metadata_path, _write_plan(storage, phase))
+        except ShortPrefixError:
+            storage.remove(phase.folder)  # A longer prefix has another folder.
+            raise
     metadata: dict[str, Any] = storage.read_json(metadata_path)
     return metadata
 
@@ -87,11 +93,11 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         )
         if earlier is not None and not selected[-1]:
             return {"plan": [], "num_packs": 0}
+        if component.fraction < 1 and not selected[-1]:
+            raise ShortPrefixError({component.name: min(1.0, EMPTY_GROWTH * component.fraction)})
         block_totals = [total for _, total in blocks]
         totals.append(selection.add_up(component, block_totals, has_exclude=bool(phase.exclude)))
 
-    if earlier is None:  # Otherwise, the earlier packs have passed this check.
-        _check_repeats(phase, totals)
     budgets = selection.mixture_budget_range(components, totals, packing, phase.coefficients)
     document_costs = budgets
     if earlier is not None and earlier.metadata["budget"] is not None:
@@ -109,6 +115,9 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
 
     # The size of a component's first epoch shows how many epochs it needs.
     first_epochs = [write_epoch(number, 0) for number in range(len(components))]
+    require_enough(phase, [(epoch.num_rows, epoch.num_tokens) for epoch in first_epochs])
+    if earlier is None:  # Otherwise, the earlier packs have passed this check.
+        _check_repeats(phase, totals)
     # When appending, it is not an error if none of the new documents fits into a pack.
     if earlier is not None and not first_epochs[0].num_rows:
         reasons = Counter[str]()
@@ -319,6 +328,9 @@ def _metadata(
     for number, (component, epoch) in enumerate(zip(phase.components, first_epochs, strict=True)):
         num_tokens = int(summary.tokens[number])
         num_documents = int(summary.num_documents[number])
+        # These are estimates if only a prefix of the documents has tokens.
+        all_tokens = round(epoch.num_tokens / component.fraction)
+        all_documents = round(epoch.num_rows / component.fraction)
         components.append(
             {
                 "name": component.name,
@@ -330,9 +342,10 @@ def _metadata(
                 "share": fractions[number],  # The actual fraction.
                 "deviation": deviations[number],  # See `PlanSummary.deviation`.
                 "num_tokens": num_tokens,
-                "epochs": num_tokens / epoch.num_tokens,
-                "left_out_tokens": max(epoch.num_tokens - num_tokens, 0),
-                "left_out_documents": max(epoch.num_rows - num_documents, 0),
+                "epochs": num_tokens / all_tokens,
+                "left_out_tokens": max(all_tokens - num_tokens, 0),
+                "left_out_documents": max(all_documents - num_documents, 0),
+                "prefix": component.prefix and component.fraction,
             }
         )
     return {

@@ -22,7 +22,8 @@ def count_removals(
 ) -> dict[str, int]:
     """Count a component's documents by the first step that removes them.
 
-    A document with several repeats or pieces counts once, and is packed if any of them is.
+    A document with several repeats or pieces counts once, and is packed if any of them is. A kept
+    sample that no mixture has needed counts as one document.
 
     Args:
         storage: The workspace.
@@ -78,7 +79,32 @@ def count_removals(
             ) USING (doc_id)
             GROUP BY step ORDER BY step
         """).fetchall()
-    return {step["name"]: count for step, count in rows}
+        if component.prefix:
+            untokenized = con.sql(_count_untokenized_sql(storage, component)).fetchall()
+            places = {name: place for place, (_, name) in enumerate(steps)}
+            rows += [({"place": places[f"'{name}'"], "name": name}, n) for name, n in untokenized]
+
+    counts: dict[str, int] = {}
+    for step, count in sorted(rows, key=lambda row: row[0]["place"]):
+        counts[step["name"]] = counts.get(step["name"], 0) + count
+    return counts
+
+
+def _count_untokenized_sql(storage: Storage, component: PackComponent) -> str:
+    """Return a query for the kept samples without tokens, by the step that has left them out."""
+    kept = " INTERSECT ".join(
+        f"SELECT sample_id FROM {scan(storage, record)} WHERE repeats > 0"
+        for record in component.decisions
+    )
+    tokenized = f"SELECT unnest(sample_ids) AS sample_id FROM {scan(storage, component.tokens)}"
+    step = "'beyond its share'"
+    for record in component.where:
+        rejected = f"SELECT sample_id FROM {scan(storage, record)} WHERE repeats = 0"
+        step = f"if(sample_id IN ({rejected}), 'where', {step})"
+    return (
+        f"SELECT {step} AS step, count(*) FROM ({kept}) ANTI JOIN ({tokenized}) USING (sample_id) "
+        "GROUP BY step"
+    )
 
 
 def format_removals(
@@ -97,6 +123,6 @@ def format_removals(
             f" - {count:,} {step}" for step, count in counts.items() if step != PACKED
         )
         yield (
-            f"{component.name}: {start}{component.tokens.num_rows:,} documents{removed} = "
+            f"{component.name}: {start}{sum(counts.values()):,} documents{removed} = "
             f"{counts.get(PACKED, 0):,} packed"
         )

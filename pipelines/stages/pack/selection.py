@@ -13,6 +13,7 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
@@ -106,19 +107,39 @@ def _select(
 def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
     """Read a block's documents, and compute how often each of them should be packed.
 
-    A sample's repeats are the product over all decision tables, or 0 if none lists it any more. A
-    document gets the minimum over its samples, or 0 if it is outside the split or the subset. The
-    factor `PackComponent.repeats` is not applied.
-
     Returns:
         The given ``columns`` of the tokens, with ``sample_ids``, ``row`` (in the block) and
-        ``repeats``. Failed documents and excluded tasks are left out.
+        ``repeats`` from `count_repeats`. Failed documents and excluded tasks are left out.
     """
     component = block.component
-    rows = block.read(storage, ["sample_ids", "task", "error", *columns])
-    sample_ids = rows["sample_ids"]
-    samples = pc.list_flatten(sample_ids)
+    rows = block.read(
+        storage, list(dict.fromkeys(["doc_id", "sample_ids", "task", "error", *columns]))
+    )
+    repeats = count_repeats(storage, component, rows["doc_id"], rows["sample_ids"])
 
+    is_included = rows["error"].is_null()
+    if component.tasks:
+        is_included = pc.and_(is_included, pc.is_in(rows["task"], pa.array(component.tasks)))
+    # Nested Parquet columns, such as `segments.list.element.kind`, arrive in their parent column.
+    parents = dict.fromkeys(name.partition(".")[0] for name in columns)
+    rows = rows.select([*parents, "sample_ids"])
+    rows = rows.append_column("row", pa.array(np.arange(len(rows))))
+    return rows.append_column("repeats", pa.array(repeats)).filter(is_included)
+
+
+def count_repeats(
+    storage: Storage,
+    component: PackComponent,
+    doc_ids: pa.ChunkedArray,
+    sample_ids: pa.ChunkedArray,
+) -> NDArray[np.int64]:
+    """Return how often the component of a block packs each document, given its list of samples.
+
+    A sample's repeats are the product over all decision tables, or 0 if none lists it any more. A
+    document gets the minimum over its samples, or 0 if it is outside the split, the subset or the
+    prefix. The factor `PackComponent.repeats` is not applied.
+    """
+    samples = pc.list_flatten(sample_ids)
     sample_repeats = np.ones(len(samples), np.int64)
     # If the component has no decision tables, every sample counts as decided and is used once.
     is_decided = np.full(len(samples), not component.all_decisions)
@@ -139,15 +160,14 @@ def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table
             for ids in sample_ids.to_pylist()
         ]
         repeats *= np.array(is_in_subset, bool)
-
-    is_included = rows["error"].is_null()
-    if component.tasks:
-        is_included = pc.and_(is_included, pc.is_in(rows["task"], pa.array(component.tasks)))
-    # Nested Parquet columns, such as `segments.list.element.kind`, arrive in their parent column.
-    parents = dict.fromkeys(name.partition(".")[0] for name in columns)
-    rows = rows.select([*parents, "sample_ids"])
-    rows = rows.append_column("row", pa.array(np.arange(len(rows))))
-    return rows.append_column("repeats", pa.array(repeats)).filter(is_included)
+    if component.prefix and component.fraction < 1:
+        document_of_use = np.repeat(np.arange(len(repeats)), repeats)
+        number_of_use = (
+            np.arange(len(document_of_use)) - (np.cumsum(repeats) - repeats)[document_of_use]
+        )
+        is_early = component.prefix.contains(doc_ids.take(document_of_use), number_of_use)
+        repeats *= np.bincount(document_of_use[is_early], minlength=len(repeats)) > 0
+    return repeats
 
 
 def create_repeats_table(
@@ -202,7 +222,7 @@ def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool
         counts=add_counts(block.counts for block in blocks),
     )
 
-    if not totals.num_documents:
+    if not totals.num_documents and not (component.prefix and component.where):
         tasks = f" of task {' or '.join(component.tasks)}" if component.tasks else ""
         raise ConfigError(
             f"{component.tokens.table} has no documents{tasks} to pack: run `nextscale stats`"

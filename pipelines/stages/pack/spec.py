@@ -1,10 +1,12 @@
 """Describe a set of packs: the documents that it contains, and how they are packed."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
 
 from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.sql.queries import literal
@@ -15,6 +17,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.packing import members
 from nextscale.packing.choices import CHOICE_COLUMN, has_choices
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.order import order_keys
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.tokenize_offline.protocol import VisualTokenizer
@@ -29,6 +32,19 @@ class Subset(NamedTuple):
 
     seed: int
     limit: float
+
+
+class Prefix(NamedTuple):
+    """The start of a component's shuffled documents (see `prefixes`)."""
+
+    fraction: float  # Its length, from 0 to 1.
+    component: int  # The number of the component, which determines the order with the seed.
+    seed: int
+
+    def contains(self, doc_ids: pa.Array, repeats: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return which uses of documents are in the prefix, given the number of each repeat."""
+        keys = order_keys(doc_ids, repeats, self.component, self.seed)
+        return keys <= np.uint64(min(int(self.fraction * 2**64), 2**64 - 1))
 
 
 class UsedDocuments(NamedTuple):
@@ -58,6 +74,29 @@ class PackComponent:
     where: tuple[TableRecord, ...] = ()
     # The dataset's duplicates, or None if the mixture excludes nothing.
     duplicates: tuple[TableRecord, ...] | None = None
+    # If it is set, the tokens may lack the documents that the component does not select.
+    prefix: Prefix | None = None
+    prefix_version: str = ""  # A digest of the selected documents, from `identify_prefix`.
+
+    @property
+    def fraction(self) -> float:
+        """The fraction of the shuffled documents that may be packed."""
+        return 1.0 if self.prefix is None else self.prefix.fraction
+
+    @property
+    def validation(self) -> "PackComponent":
+        """The component of the validation packs, with each validation document once."""
+        # The decisions are dropped, because they determine how often each sample is repeated.
+        return replace(
+            self,
+            noise_variants=(),
+            decisions=(),
+            duplicates=None,
+            repeats=1,
+            max_epochs=1,
+            is_validation=True,
+            prefix=self.prefix and self.prefix._replace(fraction=1.0),
+        )
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
@@ -99,6 +138,8 @@ class PackComponent:
         }
         if self.subset:
             spec["subset"] = self.subset
+        if self.prefix:
+            spec["prefix"] = self.prefix
         if self.where:
             spec["where"] = [record.table for record in self.where]
         if self.duplicates is not None:
@@ -163,9 +204,11 @@ class PackPhase:
         """A hash of the settings and all inputs. While it is unchanged, the packs are reused."""
         # Every pack depends on all documents, and stores the ids of their tokenizers.
         tokenizers = [component.tokens.metadata for component in self.components]
-        return digest(
-            records.fingerprint(self.row_spec, self.inputs), records.canonical(tokenizers)
-        )
+        # Other mixtures may add tokens outside of a prefix, which must not outdate these packs.
+        growing = {table.table for item in self.components if item.prefix for table in item.tables}
+        versions = [record.version for record in self.inputs if record.table not in growing]
+        versions += [item.prefix_version for item in self.components if item.prefix]
+        return digest(digest(self.row_spec, *versions), records.canonical(tokenizers))
 
     @property
     def folder(self) -> str:

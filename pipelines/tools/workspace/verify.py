@@ -36,8 +36,9 @@ from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.stages.pack.noise_variants import find_differences
+from nextscale.pipelines.stages.pack.prefixes import identify_prefix
 from nextscale.pipelines.stages.pack.selection import create_repeats_table, scan_documents
-from nextscale.pipelines.stages.pack.spec import PackComponent, PackPhase, UsedDocuments
+from nextscale.pipelines.stages.pack.spec import PackComponent, PackPhase, Prefix, UsedDocuments
 
 MAX_ERRORS_SHOWN = 20
 SAMPLE_SIZE = 1_000  # This many documents are compared with their tokens in full.
@@ -151,7 +152,7 @@ def verify_packs(
         if checked["documents"]:
             print(f"  {checked['documents']:,} packed documents are equal to their tokens")
         else:
-            print("  the documents of appended or purged packs were not compared with their tokens")
+            print("  the documents were not compared with their tokens, which have changed since")
         return 0
 
     print(f"{phase.table}: {len(shown) + num_hidden:,} errors")
@@ -185,7 +186,10 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         }
         if "duplicates" in component:
             settings["duplicates"] = load_tables(component["duplicates"])
-        components.append(PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings))
+        if "prefix" in component:
+            settings["prefix"] = Prefix(*component["prefix"])
+        loaded = PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings)
+        components.append(identify_prefix(storage, loaded))
 
     phase = PackPhase(
         Tables.PACKS.name_in(table),

@@ -4,6 +4,7 @@ Every text starts with its number, which the tests decode from the packs.
 """
 
 import json
+import shutil
 from collections import Counter
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.mixing import components
 from nextscale.pipelines.mixtures import mix
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.stages.pack.write_packs import PackTable
@@ -66,6 +68,82 @@ def test_mixtures_draw_independently_unless_they_have_the_same_seed():
     for name in ("first", "second"):
         mix(f"{name}.yaml", {"packing.seed": 7})
     assert packed("first") == packed("second")
+
+
+def count_tokenized():
+    """Return how many documents all runs so far have built, and how many they have tokenized."""
+    with nextscale.connect("texts.yaml") as con:
+        query = """SELECT coalesce(sum(rows_computed), 0) FROM runs WHERE starts_with("table", ?)"""
+        return [con.execute(query, [kind]).fetchone()[0] for kind in ("documents/", "tokens/")]
+
+
+def test_mixtures_only_tokenize_what_they_select_and_do_not_undo_each_other():
+    save_texts(80)
+    first = mix(save_mixture("first", below(16)))
+    assert count_tokenized() == [16, 16]
+    assert first.removals == {"texts": {"where": 64, "packed": 16}}
+
+    mix(save_mixture("stricter", below(8)))
+    assert count_tokenized() == [16, 16]
+    mix(save_mixture("other", {"where": "(metadata->>'n')::INT >= 70"}))
+    assert count_tokenized() == [26, 26]
+    mix(save_mixture("looser", below(30)))
+    assert count_tokenized() == [40, 40]
+    assert packed("looser") == Counter(range(30))
+
+    # The first packs are still up to date, although the table of their tokens has grown.
+    assert "no errors found" in command("packs", "verify", "first.yaml")
+    assert mix("first.yaml").packs == first.packs
+    by_tokens = save_mixture("stored", {"recipe": None, "tokens": "texts-256"})
+    with pytest.raises(ConfigError, match="only has what other mixtures need"):
+        mix(by_tokens)
+
+    command("run", "texts.yaml", "--until", "tokenize")
+    assert count_tokenized() == [80, 80]
+    assert mix("first.yaml").packs == first.packs
+    mix(by_tokens)
+    assert packed("stored") == Counter(range(80))
+
+
+@pytest.mark.parametrize("repeats_topic", [False, True])
+def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch, repeats_topic):
+    monkeypatch.setattr(TextRecipe, "samples_per_part", 100)
+    by = "((metadata->>'n')::INT % 4 = 0)::VARCHAR"
+    balance = {"by": by, "target": {"true": 0.5, "false": 0.5}, "max_repeats": 3}
+    scores = [{"name": "s", "operators": ["minhash"]}]
+    decide = {"balance": balance if repeats_topic else None}
+    save_texts(800, decide=decide, scores=scores, hold_out=0.02)
+    settings = {"num_tokens": 1200, "packing": {"tokens_per_pack": 1000, "seed": 5}}
+    result = mix(save_mixture("budget", below(600), **settings))
+    num_used = len(packed("budget") + packed("budget-validation"))
+    assert num_used <= count_tokenized()[1] <= 1.1 * num_used
+    assert sum(result.removals["texts"].values()) == 800
+    assert result.removals["texts"]["where"] == 200
+    for name in ("budget", "budget-validation"):
+        assert "no errors found" in command("packs", "verify", f"workspace/packs/{name}")
+
+    # The reference takes its documents from all tokens, with a plain condition on the decisions.
+    command("run", "texts.yaml", "--until", "tokenize")
+    with monkeypatch.context() as patch:
+        patch.setattr(components, "_selective_components", lambda *_: [])
+        reference = mix(save_mixture("reference", below(600), **settings))
+    assert packed("reference") == packed("budget")
+    assert packed("reference-validation") == packed("budget-validation")
+    # Packs that were written from all tokens stay, as do those of the prefix.
+    assert mix("reference.yaml").packs == reference.packs
+    assert mix("budget.yaml").packs == result.packs
+
+
+def test_growth_and_moved_files_keep_the_tokens_of_another_mixture():
+    save_texts(40)
+    mix(save_mixture("first", below(8)))
+    save_rows("texts/new.jsonl", [{"text": "900 is a number.", "n": 900}])
+    shutil.move("texts/000.jsonl", "texts/moved.jsonl")
+    mix(save_mixture("other", {"where": "(metadata->>'n')::INT >= 38"}))
+    assert packed("other") == Counter([38, 39, 900])
+    mix("first.yaml")
+    assert packed("first") == Counter(range(8))
+    assert count_tokenized()[1] == 11
 
 
 def test_a_later_mixture_has_exactly_the_unused_documents():

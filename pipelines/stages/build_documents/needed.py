@@ -1,0 +1,132 @@
+"""Build only the documents that mixtures need, so that no others are tokenized.
+
+A document is needed if a component may pack it, or if it already has tokens at this level. The
+tokens therefore only grow, and mixtures do not undo each other's work. The result is a variant of
+``documents/<dataset>`` with the mark `ONLY_NEEDED`. A run of the dataset's own recipe completes it.
+"""
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import ONLY_NEEDED, TableRecord
+from nextscale.pipelines.engine.job import Job, reusable_record
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.table import is_up_to_date, stored
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.pack.blocks import Block, name_block, split_blocks
+from nextscale.pipelines.stages.pack.selection import count_repeats
+from nextscale.pipelines.stages.pack.spec import PackComponent
+
+
+class PartBlocks(NamedTuple):
+    """What decides whether the documents of a part are packed."""
+
+    blocks: tuple[Block | None, ...]  # One for each component, or None if the part is new to it.
+
+
+def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackComponent]) -> Phase:
+    """Return the phase of a dataset's documents without those that no mixture needs.
+
+    Args:
+        recipe: The dataset's recipe, with the level and the tokenizer of the mixture.
+        phase: The phase for all documents.
+        components: The mixture's components with these documents. With none, the phase only keeps
+            the documents that have tokens.
+    """
+    storage = recipe.storage
+    all_documents = stored(storage, phase)
+    no_documents = TableRecord(phase.table, fingerprint="", row_spec="", key="", parts=())
+    token_phase = token_phases(recipe, all_documents or no_documents)[0]
+    tokens = reusable_record(storage, token_phase)
+    if is_up_to_date(phase, all_documents) and is_up_to_date(token_phase, tokens):
+        return phase
+
+    blocks = [{block.name: block for block in split_blocks(item)} for item in components]
+    names = (name_block(phase.input.part(number).origin) for number in range(phase.num_parts))
+    parts = tuple(PartBlocks(tuple(by_name.get(name) for by_name in blocks)) for name in names)
+    needed = NeededInput(Job(storage, phase, tokens), parts)
+    return replace(phase, input=needed, row_filter=f"{phase.row_filter or ''}{ONLY_NEEDED}")
+
+
+@dataclass(frozen=True)
+class NeededInput:
+    """The input of a phase of documents, without the rows that no mixture needs."""
+
+    # The phase for all documents. Its "previous version" is the tokens, so that the job finds the
+    # tokens of a part even after samples have moved.
+    job: Job
+    parts: tuple[PartBlocks, ...]
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return self.job.phase.input.columns
+
+    @property
+    def is_remote(self) -> bool:
+        return self.job.phase.input.is_remote
+
+    def part(self, number: int) -> InputPart:
+        """Return a part's stable name, and the versions of its inputs and of its selection."""
+        origin, versions = self.job.phase.input.part(number)
+        for block in filter(None, self.parts[number].blocks):
+            versions += (block.version, str(block.component.tasks), str(block.component.prefix))
+        return InputPart(origin, (*versions, *self._token_paths(number)))
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return the rows of a part that have tokens, or that a component may pack."""
+        rows = self.job.phase.input.rows(storage, part)
+        tokenized = _read_doc_ids(storage, self._token_paths(part))
+        is_needed = pc.is_in(rows["doc_id"], tokenized).to_numpy()
+        for block in self.parts[part].blocks:
+            is_needed = is_needed | (block is None or _may_pack(storage, block.component, rows))
+        return rows.filter(is_needed)
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        return self.job.phase.input.load(storage, rows)
+
+    def _token_paths(self, part: int) -> tuple[str, ...]:
+        """Return the files of the tokens that may have documents of a part."""
+        tokens = self.job.previous
+        numbers = sorted({*self.job.old_parts(part), *self.job.old_slices(part)})
+        return tuple(tokens.path(number) for number in numbers if tokens)
+
+
+@lru_cache(maxsize=1)
+def _read_doc_ids(storage: Storage, paths: tuple[str, ...]) -> pa.Array:
+    """Return the ids in these files, once for all slices of a source part."""
+    columns = (storage.read_table(path, ["doc_id"])["doc_id"].chunks for path in paths)
+    return pa.chunked_array(itertools.chain(*columns), pa.string()).combine_chunks()
+
+
+def _may_pack(storage: Storage, component: PackComponent, rows: pa.Table) -> NDArray[np.bool_]:
+    """Return which rows of the input may end in a component's training or validation packs."""
+    sample_ids = _list_sample_ids(rows)
+    is_used = count_repeats(storage, component, rows["doc_id"], sample_ids) > 0
+    if component.held_out:
+        is_used |= count_repeats(storage, component.validation, rows["doc_id"], sample_ids) > 0
+    if component.tasks and "task" in rows.column_names:
+        is_used &= pc.is_in(rows["task"], pa.array(component.tasks)).to_numpy()
+    return is_used
+
+
+def _list_sample_ids(rows: pa.Table) -> pa.ChunkedArray:
+    """Return the list of sample ids for each document. Only edits may have several."""
+    if "_samples" not in rows.column_names:
+        offsets = np.arange(len(rows) + 1)
+        ids = rows["sample_id"].combine_chunks()
+    else:
+        turns = rows["_samples"].combine_chunks()
+        offsets = turns.offsets
+        ids = turns.values.field("sample_id")
+    return pa.chunked_array([pa.ListArray.from_arrays(offsets, ids)])
