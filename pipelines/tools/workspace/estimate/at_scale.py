@@ -47,7 +47,7 @@ OTHER_PART_REQUESTS: dict[str, int] = {
     Tables.DECISIONS: 3,
     Tables.CAPTION_DECISIONS: 3,
     Tables.DOCUMENTS: 35,
-    Tables.PACKS: 20,
+    Tables.PACKS: 32,  # Each block is selected, and read again for its versions and its facts.
 }
 UNIT_REQUESTS = 3  # Each unit is written, and read again for the merge.
 DOCUMENT_UNIT_REQUESTS = 6  # A unit of tokens also reads its documents.
