@@ -130,6 +130,7 @@ def _open_table(path: str) -> _Documents:
             f"prompts {path} is neither a text file nor a table: write WORKSPACE/documents/DATASET"
         )
 
+    record.require_all_documents()
     forgotten.require_finished(storage)  # An interrupted takedown may have left samples behind.
     first_prompts = islice(_find_prompts(storage, record), MAX_PROMPTS)
     # Only (part, row, has input images) is kept of each prompt. Its content is read on use.

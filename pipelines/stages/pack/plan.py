@@ -98,6 +98,8 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         block_totals = [total for _, total in blocks]
         totals.append(selection.add_up(component, block_totals, has_exclude=bool(phase.exclude)))
 
+    if earlier is None:  # Otherwise, the earlier packs have passed this check.
+        _check_repeats(phase, totals)
     budgets = selection.mixture_budget_range(components, totals, packing, phase.coefficients)
     document_costs = budgets
     if earlier is not None and earlier.metadata["budget"] is not None:
@@ -116,8 +118,6 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     # The size of a component's first epoch shows how many epochs it needs.
     first_epochs = [write_epoch(number, 0) for number in range(len(components))]
     require_enough(phase, [(epoch.num_rows, epoch.num_tokens) for epoch in first_epochs])
-    if earlier is None:  # Otherwise, the earlier packs have passed this check.
-        _check_repeats(phase, totals)
     # When appending, it is not an error if none of the new documents fits into a pack.
     if earlier is not None and not first_epochs[0].num_rows:
         reasons = Counter[str]()
@@ -207,7 +207,8 @@ def _check_repeats(phase: PackPhase, totals: Sequence[selection.Totals]) -> None
     """
     for component, total in zip(phase.components, totals, strict=True):
         max_repeats = total.max_repeats * component.max_epochs
-        if max_repeats < len(component.tables):
+        # A short prefix may not have the repeated documents yet.
+        if max_repeats < len(component.tables) and component.fraction == 1:
             raise ConfigError(
                 f"{component.tokens.table}: noise_variants is {len(component.tables)}, but no "
                 f"document is packed more than {max_repeats} times: lower noise_variants, or raise "

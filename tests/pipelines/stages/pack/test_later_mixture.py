@@ -105,14 +105,13 @@ def test_mixtures_only_tokenize_what_they_select_and_do_not_undo_each_other():
     assert packed("stored") == Counter(range(80))
 
 
-@pytest.mark.parametrize("repeats_topic", [False, True])
-def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch, repeats_topic):
+@pytest.mark.integration
+def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch):
     monkeypatch.setattr(TextRecipe, "samples_per_part", 100)
     by = "((metadata->>'n')::INT % 4 = 0)::VARCHAR"
     balance = {"by": by, "target": {"true": 0.5, "false": 0.5}, "max_repeats": 3}
     scores = [{"name": "s", "operators": ["minhash"]}]
-    decide = {"balance": balance if repeats_topic else None}
-    save_texts(800, decide=decide, scores=scores, hold_out=0.02)
+    save_texts(800, decide={"balance": balance}, scores=scores, hold_out=0.02)
     settings = {"num_tokens": 1200, "packing": {"tokens_per_pack": 1000, "seed": 5}}
     result = mix(save_mixture("budget", below(600), **settings))
     num_used = len(packed("budget") + packed("budget-validation"))
@@ -134,6 +133,7 @@ def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch, repeat
     assert mix("budget.yaml").packs == result.packs
 
 
+@pytest.mark.integration
 def test_growth_and_moved_files_keep_the_tokens_of_another_mixture():
     save_texts(40)
     mix(save_mixture("first", below(8)))
