@@ -14,7 +14,6 @@ import torch
 
 from nextscale.infra.store import storage
 from nextscale.operators.image import signature
-from nextscale.operators.image.text_in_image import TextInImage
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.pipelines.stages.extract_codes import calibrate_tokenizer
@@ -55,9 +54,7 @@ def for_tiny_images() -> None:
     ImageFeatures.preprocess = _list_scenes
     ImageFeatures._tokenize = lambda _, texts: np.zeros((len(texts), 64), np.int64)
     ImageFeatures.encode_pixels = lambda _, inputs: [row and embed(*row) for row in inputs]
-    ImageFeatures.split_text = lambda _, text: [text]
     signature._measure = lambda _: {"signature": 0.0}
-    TextInImage._measure = lambda *_: {"text_fraction": 0.0, "num_text_boxes": 0}
 
 
 def embed(scene: int, file_bytes: int) -> np.ndarray:

@@ -178,21 +178,24 @@ class ImageFeatures(Operator):
         """Return the token ids [pieces, context] of each text's pieces from `split_text`."""
         if not texts:
             return []
-        empty, *rows = self._tokenize(["", *texts])
-        # A text that ends like the empty one is padded, and so has fitted. The last id is not
-        # enough, because CLIP pads with its end token.
-        return [
-            ids[None]
-            if np.array_equal(ids[-2:], empty[-2:])
-            else self._tokenize(self.split_text(text) or [""])
-            for text, ids in zip(texts, rows, strict=True)
-        ]
+        [empty] = self._tokenize([""])
+        pieces = (self.split_text(text, empty) or [("", empty)] for text in texts)
+        return [np.stack([ids for _, ids in text_pieces]) for text_pieces in pieces]
 
-    def split_text(self, text: str) -> list[str]:
-        """Halve a text recursively until each piece fits into the text encoder's context."""
-        # The text is truncated exactly if appending a word does not change its tokens.
-        if len(text) < 2 or not np.array_equal(*self._tokenize([text, f"{text} end"])):
-            return [text]
+    def split_text(self, text: str, empty: TokenIds) -> list[tuple[str, TokenIds]]:
+        """Halve a text recursively until each piece fits into the text encoder's context.
+
+        Returns the pieces with their ids [context]. ``empty`` has the ids of the empty text.
+        """
+        if len(text.split()) <= len(empty):  # Each word has at least one token.
+            [ids] = self._tokenize([text])
+            # A text that ends like the empty one is padded. The last id is not enough, because CLIP
+            # pads with its end token.
+            if len(text) < 2 or np.array_equal(ids[-2:], empty[-2:]):
+                return [(text, ids)]
+            # The text is truncated exactly if appending a word does not change its tokens.
+            if not np.array_equal(ids, self._tokenize([f"{text} end"])[0]):
+                return [(text, ids)]
 
         # Cut near the middle: between sentences if possible, else between words, else anywhere.
         middle = len(text) // 2
@@ -206,7 +209,7 @@ class ImageFeatures(Operator):
         pieces = []
         for half in (text[:cut].strip(), text[cut:].strip()):
             if half:
-                pieces += self.split_text(half)
+                pieces += self.split_text(half, empty)
         return pieces
 
     def encode_prompts(self, prompts: Sequence[str]) -> Features:

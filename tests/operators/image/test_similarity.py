@@ -18,6 +18,11 @@ from nextscale.operators.models.image_features import ImageFeatures
 CAPTIONS = ["an astronaut", "a cat", "a cup of coffee", "a very " + "long " * 40 + "caption"]
 
 
+def split_text(encoder, text):
+    [[empty]] = encoder.tokenize_pieces([""])
+    return [piece for piece, _ in encoder.split_text(text, empty)]
+
+
 @pytest.fixture(scope="module")
 def images(photos: Path) -> list[Pixels | None]:
     names = ["astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg"]
@@ -57,14 +62,14 @@ def test_scores_are_cosines(model: str, images: list[Pixels | None]) -> None:
 def test_a_long_caption_is_split_into_pieces_that_fit_the_context(model: str) -> None:
     sentences = [f"This is sentence {number}." for number in range(9)]
     for text in (" ".join(sentences), CAPTIONS[-1], "猫" * 50):
-        pieces = ImageFeatures(model).split_text(text)
+        pieces = split_text(ImageFeatures(model), text)
         # Apart from whitespace, the pieces contain the whole text.
         assert "".join("".join(pieces).split()) == "".join(text.split())
         # The model's context has 16 tokens, of which two mark the start and the end.
         assert all(len(open_clip.tokenizer.SimpleTokenizer().encode(p)) <= 14 for p in pieces[:2])
 
     # A text with sentences is split at their ends.
-    assert all(p.endswith(".") for p in ImageFeatures(model).split_text(" ".join(sentences)))
+    assert all(p.endswith(".") for p in split_text(ImageFeatures(model), " ".join(sentences)))
 
 
 def test_a_batch_of_short_captions_is_tokenized_in_one_call(
@@ -73,7 +78,9 @@ def test_a_batch_of_short_captions_is_tokenized_in_one_call(
     encoder = ImageFeatures(model)
     # The context has 16 tokens, so these captions are shorter, as long and longer.
     texts = [" ".join(["cat"] * num_words) for num_words in range(1, 18)]
-    expected = [open_clip.get_tokenizer(model)(encoder.split_text(text)).tolist() for text in texts]
+    expected = [
+        open_clip.get_tokenizer(model)(split_text(encoder, text)).tolist() for text in texts
+    ]
     assert [ids.tolist() for ids in encoder.tokenize_pieces(texts)] == expected
 
     tokenize = Mock(wraps=encoder._tokenize)
