@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -18,6 +18,9 @@ from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.store.fence import Fence, call_fenced, current_fences
 from nextscale.pipelines.engine.session import start_ray, uses_ray
 from nextscale.pipelines.engine.tasks import parallel_map
+
+if TYPE_CHECKING:
+    from nextscale.pipelines.engine.paged import Paged
 
 GROUP_KEY = "group_key"
 """The integer column by which `map_groups` brings rows together."""
@@ -49,6 +52,10 @@ class Loop:
     def map_numbers(self, function: NumberFunction, numbers: Sequence[int]) -> Rows:
         """Return the rows of ``function(number)`` for all numbers."""
         return _with_rows(map(function, numbers))
+
+    def run_each(self, work: Callable[[int], None], numbers: Sequence[int]) -> Iterator[None]:
+        """Call ``work(number)`` for all numbers, and yield once for each finished call."""
+        return map(work, numbers)
 
     def map_tables(self, function: TableFunction, rows: Rows) -> Rows:
         """Return the rows of ``function(table)``, for tables that divide the rows in any way."""
@@ -97,6 +104,15 @@ class RayData:
         dataset = ray.data.from_items(list(numbers), override_num_blocks=num_tasks)
         work = self._as_task(lambda table: function(table["item"][0].as_py()), function)
         return _materialize(self._configure([dataset]).map_batches, work, batch_size=1)
+
+    def run_each(self, work: Callable[[int], None], numbers: Sequence[int]) -> Iterator[None]:
+        """Use plain tasks. Ray Data would keep the driver polling during a step of many hours."""
+        import ray
+
+        from nextscale.pipelines.engine.paged import Paged
+
+        shared = ray.put(Paged(work))
+        return parallel_map(_call_paged, ((shared, number) for number in numbers))
 
     def map_tables(self, function: TableFunction, rows: Rows) -> Rows:
         if not rows:
@@ -158,6 +174,10 @@ def run_dataflow(algorithm: Callable[[Dataflow], T], task_bytes: int, *, is_larg
     # On a cluster, this single task runs in a worker instead of the driver.
     [result] = parallel_map(algorithm, [(Loop(task_bytes),)])
     return result
+
+
+def _call_paged(work: "Paged[Callable[[int], None]]", number: int) -> None:
+    work.load()(number)
 
 
 def _with_rows(results: Iterable[pa.Table | Iterator[pa.Table]]) -> Rows:

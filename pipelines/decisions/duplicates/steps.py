@@ -50,7 +50,8 @@ def _send_by_hash(rows: pa.Table, column: str, num_groups: int) -> pa.Table:
     return _send(rows, (hashes % np.uint64(num_groups)).astype(np.int64))
 
 
-def _key_of(group: pa.Table) -> int:
+def key_of(group: pa.Table) -> int:
+    """Return the `GROUP_KEY` that all rows of a group have."""
     return int(group[GROUP_KEY][0].as_py())
 
 
@@ -96,14 +97,14 @@ def select_candidates(candidates: pa.Table) -> pa.Table:
 
 def attach_thumbnails(job: Job, candidates: pa.Table) -> pa.Table:
     """Add the ``thumbnail`` of ``row`` to a block's candidates, and send them to the other side."""
-    thumbnails = _read_thumbnails(job, _key_of(candidates)).take(positions_of(candidates["row"]))
+    thumbnails = _read_thumbnails(job, key_of(candidates)).take(positions_of(candidates["row"]))
     return _send_to_blocks(candidates.append_column("thumbnail", thumbnails), "other")
 
 
 def confirm_candidates(job: Job, candidates: pa.Table) -> pa.Table:
     """Return the links among the candidates whose thumbnails show the same image."""
     assert job.thumbnail_check is not None
-    others = _read_thumbnails(job, _key_of(candidates))
+    others = _read_thumbnails(job, key_of(candidates))
     is_confirmed = [
         job.thumbnail_check.confirms(thumbnail.as_py(), others[position].as_py())
         for thumbnail, position in zip(
@@ -167,7 +168,7 @@ def _without_repeats(members: pa.Table) -> pa.Table:
 def attach_order(job: Job, members: pa.Table) -> pa.Table:
     """Add the values by which `cut_large_sets` sorts, and address a block's rows to their sets."""
     members = _without_repeats(members)
-    rows = index.read_keys(job, _key_of(members)).take(positions_of(members["row"]))
+    rows = index.read_keys(job, key_of(members)).take(positions_of(members["row"]))
     members = members.append_column("order", pa.array(job.search.sort_keys(rows)))
     members = members.append_column("content", rows["content"])
     return _send_by_hash(members, "linked_set", job.num_groups)
@@ -198,7 +199,7 @@ def cut_large_sets(job: Job, members: pa.Table) -> pa.Table:
 def attach_details(job: Job, members: pa.Table) -> pa.Table:
     """Return a block's linked rows with all their columns, addressed to their sets."""
     members = _without_repeats(members)
-    rows = job.read_distinct(_key_of(members)).take(positions_of(members["row"]))
+    rows = job.read_distinct(key_of(members)).take(positions_of(members["row"]))
     for name in ("linked_set", "is_cut"):
         rows = rows.append_column(name, members[name])
     return _send_by_hash(rows, "linked_set", job.num_groups)
@@ -214,7 +215,7 @@ def group_sets(job: Job, rows: pa.Table) -> pa.Table:
 
 def write_grouped_part(job: Job, stores_index: bool, groups: pa.Table) -> pa.Table:
     """Call `write_part` for the part to which the rows of `group_sets` are addressed."""
-    return write_part(job, stores_index, _key_of(groups), groups)
+    return write_part(job, stores_index, key_of(groups), groups)
 
 
 def write_part(

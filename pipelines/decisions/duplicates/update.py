@@ -10,24 +10,25 @@
 The functions of the tasks are in `steps`. A large dataset runs them on Ray Data, and a small one in
 a loop (see `engine.dataflow`). A step that would shuffle too much at once sends its rows through
 files in the workspace (see `engine.exchange`), so each block is read a fixed number of times. The
-only group that can grow with the dataset has the row numbers of one giant linked set. An
-interrupted search keeps the files of step 1, and repeats the other steps.
+only group that can grow with the dataset has the row numbers of one giant linked set. A search
+for crops that is too large for a loop always does so. An interrupted run keeps the files of step 1
+and of these shuffles, with the result of each section, and repeats the other steps.
 """
 
 import json
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.decisions.duplicates import steps
-from nextscale.pipelines.decisions.duplicates.blocks import BLOCK_SHIFT, Job, write_distinct
+from nextscale.pipelines.decisions.duplicates.blocks import Job, write_distinct
 from nextscale.pipelines.decisions.duplicates.buckets import NUM_SLOTS
 from nextscale.pipelines.decisions.duplicates.crops import CANDIDATE_BYTES, CandidateSearch
 from nextscale.pipelines.decisions.duplicates.index import Index, assign_all_clusters
@@ -40,7 +41,8 @@ from nextscale.pipelines.engine.dataflow import (
     TableFunction,
     run_dataflow,
 )
-from nextscale.pipelines.engine.exchange import gather_groups, write_run
+from nextscale.pipelines.engine.exchange import Section, gather_groups, write_run
+from nextscale.pipelines.engine.progress import Progress
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +100,7 @@ def _map_entries(job: Job, function: Callable[..., pa.Table], flow: Dataflow) ->
     """Return the rows of ``function(job, entries)`` for each group of similar entries."""
     num_bytes = job.num_rows * job.search.row_bytes
     shuffle = _Shuffle.for_bytes(job, flow, "entries", num_bytes, min(job.num_groups, NUM_SLOTS))
-    create = shuffle.sending(partial(steps.create_entries, job))
+    create = shuffle.sending(partial(steps.create_entries, job), int)
     entries = flow.map_numbers(create, range(len(job.blocks)))
     return shuffle.map_groups(flow, partial(function, job), entries)
 
@@ -107,7 +109,8 @@ def _confirm(job: Job, candidates: Rows, flow: Dataflow) -> Rows:
     """Return the links among the candidates that their thumbnails confirm."""
     num_bytes = flow.count(candidates) * CANDIDATE_BYTES
     shuffle = _Shuffle.for_bytes(job, flow, "pairs", num_bytes, len(job.blocks))
-    pairs = flow.map_groups(shuffle.sending(partial(steps.attach_thumbnails, job)), candidates)
+    attach = shuffle.sending(partial(steps.attach_thumbnails, job), steps.key_of)
+    pairs = flow.map_groups(attach, candidates)
     return shuffle.map_groups(flow, partial(steps.confirm_candidates, job), pairs)
 
 
@@ -115,33 +118,41 @@ def _confirm(job: Job, candidates: Rows, flow: Dataflow) -> Rows:
 class _Shuffle:
     """Brings the rows that tasks create from blocks to their groups, through files if necessary."""
 
-    storage: Storage
-    folder: str
+    job: Job
+    name: str
     num_sections: int  # Each has several groups. With 0, the dataflow holds all rows itself.
 
     @classmethod
     def for_bytes(
         cls, job: Job, flow: Dataflow, name: str, num_bytes: int, num_groups: int
     ) -> "_Shuffle":
-        """Plan the shuffle ``name``. Its files stay until the end, as Ray may repeat a task."""
-        folder = f"{job.table}/_units/{job.name}/{name}"
-        if num_bytes <= flow.shuffle_bytes:
-            return cls(job.storage, folder, 0)
-        job.storage.remove(folder)  # An interrupted run may have used other sections.
-        return cls(job.storage, folder, min(num_groups, ceil_div(num_bytes, job.task_bytes)))
+        """Plan the shuffle ``name``. Its files stay until the end, so that a run can resume."""
+        is_slow = isinstance(flow, RayData) and isinstance(job.search, CandidateSearch)
+        if num_bytes <= flow.shuffle_bytes and not is_slow:
+            return cls(job, name, 0)
+        return cls(job, name, min(num_groups, ceil_div(num_bytes, job.task_bytes)))
 
-    def sending(self, create: Callable[[Any], pa.Table]) -> Callable[[Any], pa.Table]:
-        """Wrap a task whose rows have a `GROUP_KEY`, and whose column ``row`` is of one block."""
+    @property
+    def folder(self) -> str:
+        """The folder of its files. An interrupted run may have used another number of sections."""
+        return f"{self.job.table}/_units/{self.job.name}/{self.name}-{self.num_sections}"
+
+    def sending(
+        self, create: Callable[[Any], pa.Table], block_of: Callable[[Any], int]
+    ) -> Callable[[Any], pa.Table]:
+        """Wrap a task whose rows have a `GROUP_KEY`. ``block_of`` gives its argument's block."""
         if not self.num_sections:
             return create
+        storage = self.job.storage
 
         def write_block(argument: Any) -> pa.Table:
-            rows = create(argument)
-            if not len(rows):
-                return rows
-            path = f"{self.folder}/runs/{rows['row'][0].as_py() >> BLOCK_SHIFT:06d}"
-            sections = rows[GROUP_KEY].to_numpy() % self.num_sections
-            write_run(self.storage, path, rows, sections, self.num_sections)
+            path = f"{self.folder}/runs/{block_of(argument):06d}"
+            if not storage.exists(path):
+                rows = create(argument)
+                if not len(rows):
+                    return rows
+                sections = rows[GROUP_KEY].to_numpy() % self.num_sections
+                write_run(storage, path, rows, sections, self.num_sections)
             return pa.table({"run": [path]})
 
         return write_block
@@ -150,14 +161,35 @@ class _Shuffle:
         """Return `Dataflow.map_groups` for the results of the tasks from `sending`."""
         if not self.num_sections:
             return flow.map_groups(function, sent)
+        storage = self.job.storage
         runs = sorted(row["run"] for row in flow.collect(sent))
-        sections = tuple(gather_groups(self.storage, self.folder, runs, self.num_sections))
+        sections = gather_groups(storage, self.folder, runs, self.num_sections)
+        names = [f"{number:06d}" for number in range(len(sections))]
+        finished = set(storage.names(f"{self.folder}/results"))
 
-        def read_section(number: int) -> Iterator[pa.Table]:
-            rows = sections[number].read(self.storage)
-            return iter(Loop(flow.task_bytes).map_groups(function, [] if rows is None else [rows]))
+        work = partial(self.process_section, function, tuple(sections))
+        missing = [number for number, name in enumerate(names) if name not in finished]
+        progress = Progress(f"{self.job.table} {self.name}", len(missing), "sections")
+        for _ in flow.run_each(work, missing):
+            progress.add(1)
+        progress.close()
+        return flow.map_numbers(self.read_result, range(len(sections)))
 
-        return flow.map_numbers(read_section, range(len(sections)))
+    def process_section(
+        self, function: TableFunction, sections: Sequence[Section], number: int
+    ) -> None:
+        """Store the rows of ``function`` for a section's groups. No rows give an empty file."""
+        rows = sections[number].read(self.job.storage)
+        results = Loop(self.job.task_bytes).map_groups(function, [] if rows is None else [rows])
+        path = f"{self.folder}/results/{number:06d}"
+        if results:
+            self.job.write(path, pa.concat_tables(results))
+        else:
+            self.job.storage.write(path, b"")
+
+    def read_result(self, number: int) -> pa.Table:
+        data = self.job.storage.read(f"{self.folder}/results/{number:06d}")
+        return pq.read_table(pa.BufferReader(data)) if data else pa.table({})
 
 
 def connect(links: Rows, flow: Dataflow) -> Rows:

@@ -349,6 +349,33 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     assert not any("_units" in path for path in files)
 
 
+def test_an_interrupted_search_for_crops_only_repeats_one_section(tmp_path, monkeypatch):
+    use_small_tasks(monkeypatch)
+    monkeypatch.setattr(blocks.Job, "task_bytes", 5_000)  # Both shuffles go through files.
+    sources = {"a": copies_of([*range(30)] * 2)}
+    compared = []
+    last_comparison = None
+
+    def compare(thumbnail, others):
+        compared.append((thumbnail, *others))
+        if len(compared) == last_comparison:
+            raise Killed
+        return same_image(thumbnail, others)
+
+    monkeypatch.setattr(find, "crop_differences", compare)
+    expected = search(Storage(str(tmp_path / "whole")), "cropped", sources, 30, CROPPED)
+    num_comparisons = len(compared)
+
+    compared.clear()
+    last_comparison = 25
+    storage = Storage(str(tmp_path / "killed"))
+    phase = make_phase(write_tables(storage, sources, 30), "cropped", CROPPED)
+    with pytest.raises(Killed):
+        phase.materialize(storage)
+    assert phase.materialize(storage) == expected
+    assert len(compared) <= num_comparisons + blocks.BLOCK_ROWS
+
+
 def test_another_encoder_gets_its_own_centroids(tmp_path, monkeypatch):
     # With this limit, the 30 rows are clustered, so the state contains centroids.
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
