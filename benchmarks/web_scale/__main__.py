@@ -33,6 +33,7 @@ GPU_COUNTS = (8, 64)
 IMAGES = 1e9
 KEPT_IMAGES = 0.7e9
 CLIPS = 36e6
+SCORED_CLIPS = 0.25 * CLIPS  # The paper's thresholds for the given scores leave a quarter.
 KEPT_CLIPS = 5.3e6  # Paper, 5.4.
 # These are assumptions for an H100. The tokenizer's seconds at level 256 are estimated from its
 # operations (tests/tokenize_offline/test_gpu_work.py), and so are those to launch them.
@@ -163,17 +164,18 @@ def plan_clips(name: str, clips: list[Run], driver_s: dict[str, float]) -> Step:
         "tokens": num_frames * 4 * TOKENIZER_S,
     }
     launch_s = num_frames * 4 * TOKENIZER_LAUNCH_S if name == "tokens" else 0
-    # The scores of clips need two passes, because the gate of the second reads `motion`.
-    num_passes = 2 if name == "scores" else 1
     row = Step(
         cpu_s=per_row(clips, name, "cpu_s"),
-        driver_s=num_passes * driver_s["clips" if name in gpu_s else "ray"],
+        driver_s=driver_s["clips" if name in gpu_s else "ray"],
         feeding_s=per_row(clips, name, "device_s") + launch_s,
         gpu_s=gpu_s.get(name, 0),
         requests=per_row(clips, name, "requests") + per_row(clips, name, "source_requests"),
         size_bytes=per_row(clips, name, "bytes"),
     )
-    return Step(*((KEPT_CLIPS if name in KEPT_STEPS else CLIPS) * amount for amount in row))
+    num_rows = KEPT_CLIPS if name in KEPT_STEPS else CLIPS
+    if name == "scores":
+        num_rows = SCORED_CLIPS
+    return Step(*(num_rows * amount for amount in row))
 
 
 def print_growth(tiny: list[Run]) -> None:
