@@ -18,6 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.large_workspace import build
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import decide
@@ -65,9 +66,14 @@ def measure(name: str) -> Iterator[None]:
 def look(recipe: Recipe) -> None:
     recipe, storage = replace(recipe, tokenize=None, pack=None), recipe.storage
     storage.remove("summaries")
-    with measure("counts and subset, at the end of a run"):
+    storage.remove("outcomes")
+    with measure("outcomes and subset, at the end of a run"):
         subset.save_summary(storage, recipe.dataset)
     print(f"{sum(size for _, size, _ in storage.find('summaries')):,} bytes of summaries")
+    for view in ("outcomes", "results"):
+        query = f"SELECT topic, status, reason, count(*) FROM {view} GROUP BY ALL"
+        with measure(f"the README's query on {view}"), catalog.connect(storage, query=query) as con:
+            con.execute(query).fetchall()
     with measure("last lines of a run"):
         loss_lines(recipe)
     with measure("first page of explore"), closing(Explorer(recipe)) as explorer:

@@ -273,6 +273,23 @@ DECISIONS = make_schema(
     column("repeats", pa.int32(), "count", "How often the sample is used. 0 unless it is kept."),
 )
 
+OUTCOMES = make_schema(
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column("source", pa.string(), "", "The name of the source."),
+    column("status", pa.string(), "", "As in `results`: kept, rejected or failed."),
+    column("reason", pa.string(), "", "As in `results`."),
+    column("topic", pa.string(), "", "The value by which samples are balanced, such as the topic."),
+    column("repeats", pa.int32(), "count", "How often the sample is used, as in `results`."),
+    column("no_tokens", pa.string(), "", "Why a kept sample gets no tokens, as `<stage>:<type>`."),
+    column(
+        "ended_in",
+        pa.string(),
+        "",
+        "The kind of table in which the sample was lost or got `no_tokens`: decisions, frames, "
+        "captions, caption_decisions, documents or tokens. Otherwise, it is null.",
+    ),
+)
+
 HELD_OUT = make_schema(
     column(
         "sample_id", pa.string(), "", "The id of a sample that is excluded from the training packs."

@@ -157,7 +157,7 @@ def update_recipe(
         require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
         start = Run(recipe, listings=plan.listings, steps=steps, name=name, components=components)
         tables = _update_tables(start, confirm_lease, yes=yes)
-    versions.remove_expired(recipe.storage, tables)
+    versions.remove_expired(recipe.storage, [*tables, Tables.OUTCOMES.of(recipe.dataset)])
     return tables
 
 

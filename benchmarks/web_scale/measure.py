@@ -36,7 +36,9 @@ from nextscale.pipelines.engine.table import Table
 
 SAMPLE_INTERVAL_S = 2.0
 OTHER = "other"  # The step for the checks before a run, and for the summary after it.
-FIRST_QUERY = "SELECT topic, status, reason, count(*) FROM results GROUP BY ALL"  # From the README.
+FIRST_QUERY = (
+    "SELECT topic, status, reason, count(*) FROM outcomes GROUP BY ALL"  # From the README.
+)
 _PEAKS = ("task_gb", "driver_gb")
 Steps = dict[str, Counter[str]]
 

@@ -29,6 +29,7 @@ from nextscale.infra.schema import (
     HELD_OUT,
     INHERITED_CAPTIONS,
     LABELS,
+    OUTCOMES,
     OVERRIDES,
     SAMPLES,
     TEXTS,
@@ -166,6 +167,12 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         "inherited_captions/<dataset>/",
         "One row per kept image that gets a caption from a duplicate.",
         INHERITED_CAPTIONS,
+    ),
+    (
+        "outcomes",
+        "outcomes/<dataset>/",
+        "One row per sample, with its final status. Unlike `results`, it needs no joins.",
+        OUTCOMES,
     ),
     (
         "frames",

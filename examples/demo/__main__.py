@@ -25,7 +25,7 @@ OFFLINE = (
     "tokenizer=nextscale",
 )
 QUERIES = (
-    "SELECT topic, status, count(*) FROM results GROUP BY ALL ORDER BY ALL",
+    "SELECT topic, status, count(*) FROM outcomes GROUP BY ALL ORDER BY ALL",
     "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
     "SELECT reason, failed_message FROM results WHERE status = 'failed'",
 )

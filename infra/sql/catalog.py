@@ -16,6 +16,7 @@ from nextscale.infra.sql import texts, training
 from nextscale.infra.sql.contents import contents_sql
 from nextscale.infra.sql.databases import open_database
 from nextscale.infra.sql.footage import footage_sql
+from nextscale.infra.sql.outcomes import outcomes_sql
 from nextscale.infra.sql.queries import (
     NO_HIVE,
     View,
@@ -47,6 +48,7 @@ _KINDS_BY_VIEW = {
     "pack_plan": ("packs",),
     "runs": ("runs",),
     "results": KINDS,
+    "outcomes": (*KINDS, "outcomes"),
     "footage": _FOOTAGE_KINDS,
     **dict.fromkeys(training.COLUMNS, (TRACES,)),
 }
@@ -198,6 +200,11 @@ def make_views(
             if group:
                 groups.setdefault((kind, group), []).append(record)
 
+    by_path = {record.table: record for records in tables.values() for record in records}
+    outcome_views = _outcome_views(storage, by_path, kinds, at_s)
+    if _views_in(query) == {"outcomes"}:  # Creating the others would take longer than its scan.
+        return [view for view in outcome_views if view.name == "outcomes"]
+
     def union(records: Iterable[TableRecord]) -> str:
         """Return a query over all these tables, with columns for each table's name."""
         selects = []
@@ -209,7 +216,11 @@ def make_views(
             selects.append(f"SELECT {columns} FROM {scan(storage, record)}")
         return "\nUNION ALL BY NAME\n".join(selects)
 
-    views = [View(kind, union(tables[kind])) for kind in tables if kind not in _BY_GROUP]
+    views = [
+        View(kind, union(tables[kind]))
+        for kind in tables
+        if kind not in (*_BY_GROUP, Tables.OUTCOMES)
+    ]
     if "frames" in tables:
         views.append(View("candidates", _CANDIDATES))
     downloaded = [
@@ -235,8 +246,7 @@ def make_views(
         with_texts = [record for kind in texts.KINDS for record in tables.get(kind, ())]
         views.append(View("texts", texts.texts_sql(storage, with_texts)))
 
-    by_path = {record.table: record for records in tables.values() for record in records}
-    views += _outcome_views(storage, by_path, kinds, at_s)
+    views += outcome_views
 
     if "packs" in tables:
         plans = [
@@ -262,7 +272,7 @@ def _outcome_views(
     kinds: Set[str],
     at_s: float | None,
 ) -> list[View]:
-    """Return the views `results` and `footage`, if all ``kinds`` that they join were loaded."""
+    """Return the views `results`, `outcomes` and `footage`, if their ``kinds`` were loaded."""
 
     @cache
     def find(table: str, settings: str) -> TableRecord | None:
@@ -273,6 +283,8 @@ def _outcome_views(
     views = []
     if kinds >= set(KINDS):
         views.append(View("results", results_sql(storage, tables, find)))
+    if kinds >= {*KINDS, Tables.OUTCOMES}:
+        views.append(View("outcomes", outcomes_sql(storage, tables, find)))
     if kinds >= set(_FOOTAGE_KINDS):
         views.append(View("footage", footage_sql(storage, tables, find)))
     return [view for view in views if view.sql]
@@ -305,12 +317,20 @@ def _runs_sql(storage: Storage, at_s: float | None) -> str:
 def _kinds_in(query: str) -> frozenset[str]:
     """Return the kinds of tables that a query may read: all if it does not name any view."""
     kinds: set[str] = set()
+    for view in _views_in(query):
+        kinds.update(_KINDS_BY_VIEW.get(view, (view,)))
+    return frozenset(kinds) or _ALL_KINDS
+
+
+def _views_in(query: str) -> set[str]:
+    """Return the derived views and the kinds of tables that a query names."""
+    views = set()
     for word in re.findall(r"\w+", query.lower()):
-        # A view such as scores_<group> starts with its kind.
-        kind = word if word in _ALL_KINDS else word.partition("_")[0]
-        kinds.update(_KINDS_BY_VIEW.get(word, (kind,)))
-    named_kinds = _ALL_KINDS & kinds
-    return named_kinds or _ALL_KINDS
+        if word in _KINDS_BY_VIEW or word in _ALL_KINDS:
+            views.add(word)
+        elif word.partition("_")[0] in _ALL_KINDS:  # A view such as scores_<group> has a kind.
+            views.add(word.partition("_")[0])
+    return views
 
 
 def _joined_scores(groups: list[str]) -> str:

@@ -40,7 +40,8 @@ def write_catalog(storage: Storage) -> str:
     Returns the path of ``catalog.sql``.
     """
     for table in catalog.table_paths(storage):
-        link_current_parts(storage, table, load_record(storage, table))
+        if not Tables.OUTCOMES.includes(table):  # Only their view knows which parts are outdated.
+            link_current_parts(storage, table, load_record(storage, table))
 
     views = catalog.make_views(storage)
     definitions = _define_views(storage, views)

@@ -89,22 +89,45 @@ def results_sql(storage: Storage, tables: Mapping[str, TableRecord], find: FindT
         find: Finds the record for a table path and a settings hash. It is needed if a recipe with
             other settings has updated a shared table since a dataset's decisions were made.
     """
-    selects = []
-    for decisions in tables.values():
-        if not Tables.DECISIONS.includes(decisions.table):
-            continue
+    all_decisions = (
+        record for record in tables.values() if Tables.DECISIONS.includes(record.table)
+    )
+    datasets = (joined_tables(decisions, tables, find) for decisions in all_decisions)
+    return "\nUNION ALL BY NAME\n".join(
+        dataset_sql(storage, joined) for joined in datasets if joined
+    )
 
-        scores = input_tables(decisions, Tables.SCORES, find)
-        scores = [record for record in scores if not has_only_embeddings(record)]
-        scores_by_source = group_by_source(scores)
-        sources = []
-        for samples in input_tables(decisions, Tables.SAMPLES, find):
-            score_groups = scores_by_source.get(parse_table(samples.table).name, [])
-            sources.append(_source_sql(storage, samples, score_groups))
-        if sources:
-            scored = "\nUNION ALL BY NAME\n".join(sources)
-            selects.append(_dataset_sql(storage, decisions, scored, tables))
-    return "\nUNION ALL BY NAME\n".join(selects)
+
+def joined_tables(
+    decisions: TableRecord,
+    tables: Mapping[str, TableRecord],
+    find: FindTable,
+    *,
+    only_outcomes: bool = False,
+) -> list[TableRecord]:
+    """Return a dataset's decisions and the tables to join with them, or none if it has no samples.
+
+    ``only_outcomes`` leaves out the tables that do not affect `schema.OUTCOMES`. The other
+    arguments are those of `results_sql`.
+    """
+    dataset = parse_table(decisions.table).name
+    samples = input_tables(decisions, Tables.SAMPLES, find)
+    if not samples:
+        return []
+    scores = input_tables(decisions, Tables.SCORES, find)
+    scores = [record for record in scores if not has_only_embeddings(record)]
+
+    kinds = (Tables.OVERRIDES, Tables.CAPTIONS, Tables.CAPTION_DECISIONS, Tables.DOCUMENTS)
+    later = [tables[kind.of(dataset)] for kind in kinds if kind.of(dataset) in tables]
+    later += _tables_of_all_levels(tables, Tables.FRAMES, dataset)
+    documents = tables.get(Tables.DOCUMENTS.of(dataset))
+    for tokens in _tables_of_all_levels(tables, Tables.TOKENS, dataset):
+        if not only_outcomes:
+            packs = Tables.PACKS.of(parse_table(tokens.table).name)
+            later += [tables[name] for name in (packs, packs + VALIDATION_SUFFIX) if name in tables]
+        if not only_outcomes or not (documents and tokens.has_other_settings(documents)):
+            later.append(tokens)
+    return [decisions, *samples, *scores, *later]
 
 
 def _source_sql(storage: Storage, samples: TableRecord, score_groups: Sequence[TableRecord]) -> str:
@@ -162,17 +185,22 @@ def _location_sql(storage: Storage, samples: TableRecord) -> str:
     return f"{file} || coalesce({byte_range}, {row}, '')"
 
 
-def _dataset_sql(
-    storage: Storage,
-    decisions: TableRecord,
-    scored: str,
-    tables: Mapping[str, TableRecord],
+def dataset_sql(
+    storage: Storage, joined: Sequence[TableRecord], *, only_outcomes: bool = False
 ) -> str:
-    """Return the query for one dataset's rows of the view `results`.
+    """Return the query for one dataset's rows of `results`, or ``only_outcomes`` of them.
 
-    It joins the decisions (alias ``d``) with ``scored`` (``s``), a query for the samples and scores
-    of all sources. Each later table that exists in ``tables`` adds a join, columns and an error.
+    It joins the decisions (alias ``d``) with the samples and scores of all sources (``s``). Each
+    later table among the `joined_tables` adds a join, columns and an error.
     """
+    decisions = joined[0]
+    tables = {record.table: record for record in joined}
+    scores = group_by_source(record for record in joined if Tables.SCORES.includes(record.table))
+    scored = "\nUNION ALL BY NAME\n".join(
+        _source_sql(storage, record, scores.get(parse_table(record.table).name, []))
+        for record in joined
+        if Tables.SAMPLES.includes(record.table)
+    )
     dataset = parse_table(decisions.table).name
     overrides = tables.get(Tables.OVERRIDES.of(dataset))
     captions = tables.get(Tables.CAPTIONS.of(dataset))
@@ -183,6 +211,9 @@ def _dataset_sql(
 
     errors = ["s.error"]
     not_packed = ["NULL::VARCHAR"]
+    # These pairs of a condition and a kind of table show where a selected sample is lost.
+    losses: list[tuple[str, Tables]] = []
+    limits: list[tuple[str, Tables]] = []  # With these, it only loses its tokens.
     joins = {}
     columns = []
     has_document = "documents.sample_id IS NOT NULL" if documents else "false"
@@ -203,6 +234,8 @@ def _dataset_sql(
         # errors of its own level (resolution), and errors at other levels must not fail it.
         errors.append(f"CASE WHEN NOT ({has_document}) THEN frames.error END")
         not_packed.append(f"CASE WHEN NOT ({has_document}) THEN frames.not_packed END")
+        losses.append((f"{errors[-1]} IS NOT NULL", Tables.FRAMES))
+        limits.append((f"{not_packed[-1]} IS NOT NULL", Tables.FRAMES))
         columns.append("frames.num_kept")
 
     caption = "s.caption"
@@ -218,6 +251,7 @@ def _dataset_sql(
         # A missing caption is not an error if the document was built with other text.
         has_valid_document = f"{has_document} AND documents.error IS NULL" if documents else "false"
         errors.append(f"if(c.error.type = 'no_caption' AND {has_valid_document}, NULL, c.error)")
+        losses.append((f"{errors[-1]} IS NOT NULL", Tables.CAPTIONS))
 
     if caption_decisions:
         joins["cd"] = scan(storage, caption_decisions)
@@ -226,19 +260,24 @@ def _dataset_sql(
         reason = _if_selected_sql("cd.reason", "d.reason")
         rules = _if_selected_sql("list_concat(d.failed_rules, cd.failed_rules)", "d.failed_rules")
         repeats = "d.repeats * coalesce(cd.repeats, 1)"
+        losses.append(("cd.status <> 'kept'", Tables.CAPTION_DECISIONS))
 
     if documents:
-        rows = _by_sample(scan_without_media(storage, documents))
+        by_sample = _by_sample(scan_without_media(storage, documents))
         doc_id = f"min(doc_id) FILTER (error IS NULL OR {is_loss('error')})"
         values = f"{doc_id} AS doc_id, {_first_error_sql('doc_id')}"
-        joins["documents"] = f"(SELECT sample_id, {values} FROM {rows} GROUP BY ALL)"
+        joins["documents"] = f"(SELECT sample_id, {values} FROM {by_sample} GROUP BY ALL)"
         errors.append("documents.error")
         not_packed.append("documents.not_packed")
+        losses.append(("documents.error IS NOT NULL", Tables.DOCUMENTS))
+        limits.append(("documents.not_packed IS NOT NULL", Tables.DOCUMENTS))
         columns.append("documents.doc_id")
 
     if tokens:
-        joins["tokens"] = _tokens_sql(storage, tokens, documents)
+        # `joined_tables` has already left out the tokens whose errors do not apply to outcomes.
+        joins["tokens"] = _tokens_sql(storage, tokens, None if only_outcomes else documents)
         not_packed.append("tokens.not_packed")
+        limits.append(("tokens.not_packed IS NOT NULL", Tables.TOKENS))
         columns.append("tokens.num_tokens")
 
     oversized = _oversized_sql(storage, tables, tokens)
@@ -249,23 +288,36 @@ def _dataset_sql(
     failure = f"coalesce({', '.join(errors)})"
     reason = f"coalesce({reason}, {failure}.stage || ':' || {failure}.type, {override_reason})"
     is_kept = f"{failure} IS NULL AND {status} = 'kept'"
-    columns.insert(0, f"if({is_kept}, coalesce({', '.join(not_packed)}), NULL) AS not_packed")
-    last_columns = ", ".join([f"{failure}.message AS failed_message", *columns])
-    left_joins = "".join(
-        f"\nLEFT JOIN {rows} AS {name} USING (sample_id)" for name, rows in joins.items()
+    final_status = (
+        f"CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
+        f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END"
     )
+    not_packed_reason = f"if({is_kept}, coalesce({', '.join(not_packed)}), NULL)"
+    rows = f"{scan(storage, decisions)} AS d JOIN ({scored}) AS s USING (sample_id)"
+    rows += "".join(
+        f"\nLEFT JOIN {table} AS {name} USING (sample_id)" for name, table in joins.items()
+    )
+    if only_outcomes:
+        ends = [("d.status <> 'kept' OR s.error IS NOT NULL", Tables.DECISIONS), *losses, *limits]
+        ended_in = " ".join(f"WHEN {condition} THEN '{kind}'" for condition, kind in ends)
+        return (
+            f"SELECT d.sample_id, s.source, {final_status} AS status, {reason} AS reason,\n"
+            f"  d.topic, {repeats} AS repeats, {not_packed_reason} AS no_tokens,\n"
+            f"  CASE {ended_in} END AS ended_in\nFROM {rows}"
+        )
+
+    columns.insert(0, f"{not_packed_reason} AS not_packed")
+    last_columns = ", ".join([f"{failure}.message AS failed_message", *columns])
     return (
         f"SELECT {literal(dataset)} AS dataset, d.sample_id, s.source, s.key,\n"
-        f"  CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
-        f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END AS status,\n"
+        f"  {final_status} AS status,\n"
         f"  {reason} AS reason, s.location,\n"
         f"  s.table_row, {caption} AS caption, s.metadata,\n"
         f"  {rules} AS failed_rules, d.topic, {repeats} AS repeats,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"
         f"  {last_columns},\n"
         "  s.* EXCLUDE (sample_id, source, key, location, table_row, caption, metadata, error)\n"
-        f"FROM {scan(storage, decisions)} AS d JOIN ({scored}) AS s USING (sample_id)"
-        f"{left_joins}"
+        f"FROM {rows}"
     )
 
 

@@ -77,3 +77,15 @@ def earlier_origins(log: Sequence[Moves], origin: str) -> list[str]:
         for new_origin in list(origins):
             origins.update(entry["origins"].get(new_origin, ()))
     return sorted(origins - {origin})
+
+
+def origin_prefixes(origin: str) -> tuple[str, str, str]:
+    """Return the prefixes of a part's origin that name its source part, layout and source.
+
+    For ``photos/c1-00003/1of4``, they are ``photos/c1-00003``, ``photos/c1-`` and ``photos``. The
+    layout counts how often `nextscale workspace compact` has divided the source into new parts.
+    """
+    source, _, rest = origin.partition("/")
+    part = rest.partition("/")[0]
+    layout = part.rpartition("-")[0]
+    return f"{source}/{part}", f"{source}/{layout}-", source

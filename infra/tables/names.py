@@ -40,6 +40,7 @@ class Tables(StrEnum):
     FEATURES = auto()  # <dataset>-<level>
     TOKENS = auto()  # <dataset>-<level>[-r<noise variant>]
     PACKS = auto()  # <dataset>-<level> or <mixture>
+    OUTCOMES = auto()
     EVALUATIONS = auto()  # <model>
     TRAININGS = auto()  # <experiment>
     COMPARISONS = auto()  # <experiment>

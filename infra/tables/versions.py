@@ -299,7 +299,8 @@ def unused_summaries(storage: Storage) -> Iterator[Unused]:
     for path, size_bytes, _ in _own_files(storage, SUMMARIES):
         dataset = path.split("/")[1]
         decisions = Tables.DECISIONS.of(dataset)
-        if TEMPORARY.search(path) or not storage.exists(f"{decisions}/_table.json"):
+        is_subset = path.endswith(".tar")  # Version 0.1 also kept its counts here.
+        if not is_subset or not storage.exists(f"{decisions}/_table.json"):
             yield Unused(path, size_bytes)
 
 

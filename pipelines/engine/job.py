@@ -19,7 +19,7 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of
+from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of, origin_prefixes
 from nextscale.infra.tables.records import Part, TableRecord, load_variants
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -74,14 +74,14 @@ class Job:
             return ()
         by_prefix = defaultdict(list)
         for number, part in enumerate(self.previous.parts):
-            for name in dict.fromkeys((part.origin, *_origin_prefixes(part.origin))):
+            for name in dict.fromkeys((part.origin, *origin_prefixes(part.origin))):
                 by_prefix[name].append(number)
         origins = (self.phase.input.part(number).origin for number in range(self.phase.num_parts))
         return tuple(self._find_old_parts(origin, by_prefix) for origin in origins)
 
     def _find_old_parts(self, origin: str, by_prefix: Mapping[str, list[int]]) -> _OldParts:
         """Look a part up among the old parts' numbers, by their origins and their prefixes."""
-        source_part, layout, source = _origin_prefixes(origin)
+        source_part, layout, source = origin_prefixes(origin)
         slices = by_prefix.get(source_part, [])
         if layout not in by_prefix:
             # The source was compacted, so rows may come from any of its parts, which are adjacent.
@@ -325,15 +325,3 @@ def is_finished(path: str, existing: set[str]) -> bool:
     The file with the row digests is written last, so it shows that the part is complete.
     """
     return path_of(path).rpartition("/")[2] in existing
-
-
-def _origin_prefixes(origin: str) -> tuple[str, str, str]:
-    """Return the prefixes of a part's origin that name its source part, layout and source.
-
-    For ``photos/c1-00003/1of4``, they are ``photos/c1-00003``, ``photos/c1-`` and ``photos``. The
-    layout counts how often `nextscale workspace compact` has divided the source into new parts.
-    """
-    source, _, rest = origin.partition("/")
-    part = rest.partition("/")[0]
-    layout = part.rpartition("-")[0]
-    return f"{source}/{part}", f"{source}/{layout}-", source

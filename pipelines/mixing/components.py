@@ -50,6 +50,7 @@ from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score
 from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
+from nextscale.pipelines.summary.subset import save_summary
 
 Documents = dict[str, TableRecord]
 """The documents from which each table of tokens is computed, by its `Recipe.tokens_name`."""
@@ -357,3 +358,4 @@ def restore_default_documents(
         documents = load_existing(mixture.storage, Tables.DOCUMENTS.of(original_recipe.dataset))
         if documents.has_only_needed or _has_other_level(original_recipe, recipes.values()):
             _select_documents(original_recipe)
+            save_summary(mixture.storage, original_recipe.dataset)

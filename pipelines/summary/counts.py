@@ -1,45 +1,60 @@
 """Count exactly how many samples of a dataset were kept, were rejected or failed, and why.
 
-Above 100,000 samples, a run ends by storing these counts for each part in ``summaries/<dataset>``.
-They are keyed by the versions of their tables, so outdated counts are never read, and only changed
-parts are recounted.
+A run ends by storing the table ``outcomes/<dataset>`` (see `infra.sql.outcomes`), whose record has
+the counts of each part. Only the parts whose tables have changed are joined and counted again.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
-import duckdb
-
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import OUTCOMES, digest
 from nextscale.infra.sql import databases
-from nextscale.infra.sql.queries import scan
-from nextscale.infra.sql.results import ERROR_REASON, is_loss, is_rejection
+from nextscale.infra.sql.outcomes import OutcomePart, find_stored, split_outcomes
+from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.sql.results import ERROR_REASON, is_loss, is_rejection, joined_tables
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import SUMMARIES
-from nextscale.infra.tables.records import Part, TableRecord, load_record
+from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.engine.whole_table import WholeTable
 
 MAX_EXACT_ROWS = 100_000
-"""Datasets with more samples are large: commands read their stored counts and a subset."""
+"""Datasets with more samples are large: commands read their counts and a subset."""
 REASON = "if(starts_with(reason, 'balance:'), 'balance:', reason)"
 """SQL for the reason of a decision without its topic, of which there may be thousands."""
+END_REASON = f"if(status = 'kept', no_tokens, {REASON})"
+"""SQL for the `End.reason` of a row of the outcomes."""
 NOT_PACKED = "not packed"
 """The prefix of the funnel steps that count kept samples without a document or tokens."""
-_VERSION = "2"  # Increase it whenever the same tables give other counts.
 # The SQL that is summed up for each kind of table.
 _TOTALS = {"frames": "if(error IS NULL, num_kept, 0)", "tokens": "if(error IS NULL, num_tokens, 0)"}
 
 
-class Counts(NamedTuple):
-    """What has happened to the samples of some parts."""
+class End(NamedTuple):
+    """The samples of a part that have the same outcome."""
 
-    decisions: list[tuple[str, str | None, int]]  # Each item is (status, reason, sample count).
-    # The selected samples that get no tokens, as (funnel step, table number, sample count).
-    lost: list[tuple[str, int, int]]
-    totals: dict[str, int]  # The number of kept frames or of tokens in each table.
+    ended_in: str | None  # See `schema.OUTCOMES`.
+    status: str
+    reason: str | None  # For a kept sample, it is why it gets no tokens.
+    num_samples: int
+
+
+class CountedPart(NamedTuple):
+    """A part of a dataset with its counts."""
+
+    origin: str
+    rows: str  # An SQL query for its outcomes.
+    ends: list[End]
+
+
+class Counts(NamedTuple):
+    """What has happened to the samples of a dataset."""
+
+    parts: list[CountedPart]
+    totals: Counter[str]  # The number of kept frames or of tokens in each table.
 
 
 def outcome_tables(storage: Storage, dataset: str) -> list[TableRecord]:
@@ -143,33 +158,6 @@ def _tables_with_losses(outcomes: Sequence[TableRecord]) -> list[TableRecord]:
     return tables
 
 
-def count_rows(
-    con: duckdb.DuckDBPyConnection, storage: Storage, outcomes: Sequence[TableRecord]
-) -> Counts:
-    """Count a dataset's decisions, its later losses, and its frames and tokens.
-
-    ``outcomes`` has the table of decisions first, and then the later tables (see `outcome_tables`).
-    """
-    decisions = con.execute(
-        f"SELECT status, {REASON}, count(*) FROM {scan(storage, outcomes[0])} "
-        "GROUP BY ALL ORDER BY ALL"
-    ).fetchall()
-    step = f"if(status = 'kept', '{NOT_PACKED}', status || ' later') || ' ' || reason"
-    lost = con.execute(
-        f"SELECT {step} AS step, min(number), count(*) "
-        f"FROM ({lost_sql(storage, outcomes)}) GROUP BY step ORDER BY step"
-    ).fetchall()
-
-    totals = {}
-    for record in outcomes:
-        column = _TOTALS.get(parse_table(record.table).kind)
-        if column and record.parts:
-            query = f"SELECT coalesce(sum({column}), 0) FROM {scan(storage, record)}"
-            [(total,)] = con.execute(query).fetchall()
-            totals[record.table] = total
-    return Counts(decisions, lost, totals)
-
-
 def split_by_origin(tables: Sequence[TableRecord]) -> dict[str, list[TableRecord]]:
     """Split tables by the source part from which their rows derive, such as ``photos/00003``.
 
@@ -191,71 +179,101 @@ def split_by_origin(tables: Sequence[TableRecord]) -> dict[str, list[TableRecord
     return tables_by_origin
 
 
-class CountedPart(NamedTuple):
-    """A part of a dataset with its counts."""
+def count_outcomes(storage: Storage, dataset: str, *, save: bool = False) -> Counts:
+    """Count the outcomes of a dataset. ``save`` also stores the parts that were outdated."""
+    table = Tables.OUTCOMES.of(dataset)
+    stored = load_record(storage, table)
+    later = outcome_tables(storage, dataset)
+    joined = _list_joined(storage, dataset, later)
+    parts = split_outcomes(joined) if joined else []
 
-    origin: str  # It is empty if the counts cover the whole dataset.
-    outcomes: list[TableRecord]
-    counts: Counts
+    files = dict(zip(parts, find_stored(stored, parts), strict=True))
+    known_ends = stored.metadata["ends"] if stored else {}
+    ends = {part: known_ends[part.fingerprint] for part in parts if files[part]}
+    outdated = [part for part in parts if not files[part]]
+    writer = WholeTable(storage, table, "", OUTCOMES, "sample_id") if save and outdated else None
+    tasks = (
+        (storage, part, writer and writer.for_part(part.origin, part.fingerprint))
+        for part in outdated
+    )
+    for part, result in zip(outdated, parallel_map(_join_part, tasks), strict=True):
+        files[part], ends[part] = result
+        if sum(end[-1] for end in ends[part]) != part.tables[0].num_rows:
+            # Another recipe has moved samples to other parts since these decisions.
+            whole = OutcomePart(part.origin, (part.tables[0], *joined[1:]))
+            files[part], ends[part] = _join_part(storage, whole, None)
+    sums = _sum_parts(storage, later, stored.metadata["sums"] if stored else {})
+
+    if save:
+        metadata = {"ends": {part.fingerprint: ends[part] for part in parts}, "sums": sums}
+        written = tuple(filter(None, files.values()))
+        fingerprint = digest(*(file.fingerprint for file in written))
+        save_record(storage, TableRecord(table, fingerprint, "", "sample_id", written, metadata))
+
+    counted = []
+    for part, file in files.items():
+        rows = (
+            f"FROM {scan_files(storage, [f'{table}/{file.file}'])}" if file else part.sql(storage)
+        )
+        counted.append(CountedPart(part.origin, rows, list(map(End._make, ends[part]))))
+    totals = Counter({name: sum(by_version.values()) for name, by_version in sums.items()})
+    return Counts(counted, totals)
 
 
-def count_parts(
-    storage: Storage, outcomes: Sequence[TableRecord], *, save: bool = False
-) -> Iterator[CountedPart]:
-    """Yield the funnel counts of each part of a dataset, reusing stored counts where possible.
+def _list_joined(storage: Storage, dataset: str, later: Sequence[TableRecord]) -> list[TableRecord]:
+    """Return the `joined_tables` of a dataset's outcomes, given its `outcome_tables`."""
+    overrides = load_record(storage, Tables.OVERRIDES.of(dataset))
+    tables = {record.table: record for record in (*later, overrides) if record and record.parts}
+    decisions = tables.get(Tables.DECISIONS.of(dataset))
+    find = partial(load_record, storage)
+    return joined_tables(decisions, tables, find, only_outcomes=True) if decisions else []
 
-    Args:
-        storage: The workspace.
-        outcomes: The dataset's decisions and later tables, from `outcome_tables`.
-        save: Whether to store the newly computed counts for later calls.
+
+def _join_part(
+    storage: Storage, part: OutcomePart, writer: WholeTable | None
+) -> tuple[Part | None, list[list[Any]]]:
+    """Compute a part's outcomes, and return its file if there is a ``writer``, and its `End`s."""
+    with databases.borrow(storage, threads=1) as con:
+        rows = con.sql(part.sql(storage)).to_arrow_table()
+        con.register("joined", rows)
+        ends = con.execute(
+            f"SELECT ended_in, status, {END_REASON}, count(*) FROM joined GROUP BY ALL ORDER BY ALL"
+        ).fetchall()
+    return writer and writer.write(part.origin, lambda: rows), list(map(list, ends))
+
+
+def _sum_parts(
+    storage: Storage, tables: Sequence[TableRecord], known: Mapping[str, Mapping[str, int]]
+) -> dict[str, dict[str, int]]:
+    """Return the frames or tokens of each table, by a digest of each source part's files.
+
+    The sums in ``known``, which is an earlier result, are not computed again.
     """
-    # An origin names the source part from which rows derive, such as "photos/00003".
-    tables_by_origin = split_by_origin(outcomes)
-    if not all(tables[0].parts for tables in tables_by_origin.values()):
-        # Some part has no decisions (the first table), because `workspace compact` has moved the
-        # samples to other parts than in older tables. Count the whole dataset at once.
-        tables_by_origin = {"": list(outcomes)}
+    sums: dict[str, dict[str, int]] = {}
+    for record in tables:
+        if parse_table(record.table).kind not in _TOTALS:
+            continue
+        parts = {
+            digest(origin, part.version): part
+            for origin, [part] in split_by_origin([record]).items()
+        }
+        earlier = known.get(record.table, {})
+        missing = [key for key in parts if key not in earlier]
+        added = parallel_map(_sum_part, ((storage, parts[key]) for key in missing))
+        found = {**earlier, **dict(zip(missing, added, strict=True))}
+        sums[record.table] = {key: found[key] for key in parts}
+    return sums
 
-    dataset = parse_table(outcomes[0].table).name
-    path = f"{SUMMARIES}/{dataset}/_counts.json"
-    cache = {}
-    with suppress(FileNotFoundError):
-        cache = storage.read_json(path)
 
-    # The counts of an origin are cached under a hash of its parts in all tables.
-    cache_keys = {
-        origin: _version_of_parts(outcomes, tables) for origin, tables in tables_by_origin.items()
-    }
-    missing = {
-        cache_key: tables_by_origin[origin]
-        for origin, cache_key in cache_keys.items()
-        if cache_key not in cache
-    }
-    counted = parallel_map(_count_in_task, ((storage, tables) for tables in missing.values()))
-    cache |= dict(zip(missing, counted, strict=True))
-    if save and missing:
-        storage.write_json(path, {cache_key: cache[cache_key] for cache_key in cache_keys.values()})
-
-    for origin, cache_key in cache_keys.items():
-        yield CountedPart(origin, tables_by_origin[origin], Counts(*cache[cache_key]))
+def _sum_part(storage: Storage, record: TableRecord) -> int:
+    column = _TOTALS[parse_table(record.table).kind]
+    with databases.borrow(storage, threads=1) as con:
+        [(total,)] = con.execute(
+            f"SELECT coalesce(sum({column}), 0) FROM {scan(storage, record)}"
+        ).fetchall()
+    return int(total)
 
 
 def version_of(tables: Sequence[TableRecord]) -> str:
     """Return a digest of the settings and the content of tables."""
-    return _version_of_parts(tables, tables)
-
-
-def _version_of_parts(tables: Sequence[TableRecord], selections: Sequence[TableRecord]) -> str:
-    """Return a digest of the settings of tables, and of a selection of each table's parts."""
-    # `settings` hashes the tables of all sources. The whole record caches it for all selections.
-    versions = (
-        f"{record.table} {record.settings} {selection.version}"
-        for record, selection in zip(tables, selections, strict=True)
-    )
-    return digest(_VERSION, *versions)
-
-
-def _count_in_task(storage: Storage, outcomes: Sequence[TableRecord]) -> Counts:
-    """Run `count_rows` with a single-threaded connection, as one of many parallel tasks."""
-    with databases.borrow(storage, threads=1) as con:
-        return count_rows(con, storage, outcomes)
+    return digest(*(f"{record.table} {record.settings} {record.version}" for record in tables))

@@ -6,14 +6,12 @@ DuckDB computes all aggregates, so that no table is loaded.
 import re
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import nullcontext
 from typing import NamedTuple
 
 import duckdb
 import pyarrow as pa
 
 from nextscale.infra.schema import FORGOTTEN, NO_CLIP, NOT_IN_SUBSET, OVERRIDE
-from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -23,9 +21,7 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.summary.counts import (
     NOT_PACKED,
-    count_parts,
-    count_rows,
-    is_large,
+    count_outcomes,
     lost_sql,
     outcome_tables,
     tokens_of,
@@ -62,9 +58,7 @@ class TopicCount(NamedTuple):
     repeats: int  # The total number of uses of the kept samples.
 
 
-def funnel(
-    storage: Storage, dataset: str, con: duckdb.DuckDBPyConnection | None = None
-) -> list[tuple[str, int]]:
+def funnel(storage: Storage, dataset: str) -> list[tuple[str, int]]:
     """Return (step, count) of a dataset in the order of the data flow. Step names are unique.
 
     The steps are:
@@ -80,28 +74,23 @@ def funnel(
         frames, tokens, packs <name>  the kept frames, the tokens and the packs of each table
         packs <name> lack <reason>    the documents, with repeats, that do not fit into a pack
 
-    An open DuckDB connection ``con`` is reused. Raises ConfigError if there are no decisions.
+    Raises ConfigError if there are no decisions.
     """
     rules = [rule.name for rule in snapshot.rules(storage, dataset)]
-    # The first table has the decisions. The later tables follow in order, up to the tokens.
-    tables = outcome_tables(storage, dataset)
-    if is_large(tables[0]):
-        parts = [part.counts for part in count_parts(storage, tables)]
-    else:
-        with nullcontext(con) if con else databases.borrow(storage) as con:
-            parts = [count_rows(con, storage, tables)]
-
+    parts, totals = count_outcomes(storage, dataset)
     decisions: Counter[tuple[str, str | None]] = Counter()
-    totals: Counter[str] = Counter()
     lost: Counter[str] = Counter()
     first_table: dict[str, int] = {}
-    for counts in parts:
-        for status, reason, count in counts.decisions:
+    for ended_in, status, reason, count in (end for part in parts for end in part.ends):
+        if ended_in == Tables.DECISIONS:
             decisions[status, reason] += count
-        totals.update(counts.totals)
-        for step, table_index, count in counts.lost:
+            continue
+        decisions["kept", None] += count
+        if ended_in is not None:
+            step = f"{NOT_PACKED} {reason}" if status == "kept" else f"{status} later {reason}"
             lost[step] += count
-            first_table[step] = min(table_index, first_table.get(step, table_index))
+            position = list(Tables).index(Tables(ended_in))
+            first_table[step] = min(position, first_table.get(step, position))
 
     steps = steps_of(rules, decisions)
     _, num_selected = steps[-1]
@@ -112,7 +101,7 @@ def funnel(
     steps.append(("kept", num_selected - sum(removed.values())))
     steps += [(step, lost[step]) for step in ordered if step not in removed]
 
-    for record in tables:
+    for record in outcome_tables(storage, dataset):
         step = record.table.replace("/", " ", 1)
         if Tables.DOCUMENTS.includes(record.table):
             steps.append(("documents", record.num_rows - record.num_failed))

@@ -40,11 +40,10 @@ from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.sources.parts import slices_of
 from nextscale.pipelines.summary.counts import (
-    REASON,
+    END_REASON,
     CountedPart,
-    count_parts,
+    count_outcomes,
     is_large,
-    lost_sql,
     outcome_tables,
     split_by_origin,
     version_of,
@@ -118,14 +117,13 @@ def open_subset(storage: Storage, dataset: str, exact: bool = False) -> Iterator
         yield Subset(storage, storage)
         return
 
-    outcomes = outcome_tables(storage, dataset)
-    tables = [*_input_tables(storage, decisions), *outcomes]
+    tables = [*_input_tables(storage, decisions), *outcome_tables(storage, dataset)]
     with temporary_folder("subset") as folder:
         try:
             with tarfile.open(fileobj=io.BytesIO(storage.read(_path(dataset, tables)))) as tar:
                 tar.extractall(folder, filter="data")
         except FileNotFoundError:  # `save_summary` has not stored a subset of these tables.
-            _write_subset(storage, tables, list(count_parts(storage, outcomes)), folder)
+            _write_subset(storage, tables, count_outcomes(storage, dataset).parts, folder)
 
         random_rows = Storage(f"{folder}/random")
         yield Subset(
@@ -138,16 +136,15 @@ def open_subset(storage: Storage, dataset: str, exact: bool = False) -> Iterator
 
 
 def save_summary(storage: Storage, dataset: str) -> None:
-    """Store the counts and the subset of a large dataset, unless they are up to date.
+    """Store a dataset's outcomes, and the subset if it is large, unless they are up to date.
 
     All other stored subsets of the dataset are deleted. A small dataset keeps none.
     """
     decisions = load_record(storage, Tables.DECISIONS.of(dataset))
+    counted = count_outcomes(storage, dataset, save=True).parts if decisions else []
     current_path = ""
     if decisions is not None and is_large(decisions):
-        outcomes = outcome_tables(storage, dataset)
-        tables = [*_input_tables(storage, decisions), *outcomes]
-        counted = list(count_parts(storage, outcomes, save=True))
+        tables = [*_input_tables(storage, decisions), *outcome_tables(storage, dataset)]
         current_path = _path(dataset, tables)
         if not storage.exists(current_path):
             with temporary_folder("subset") as folder:
@@ -288,16 +285,16 @@ def _choose_examples(
     """
     parts_by_step = defaultdict(list)
     for part in counted:
-        # In each tuple, the last value is a count, and the others identify the funnel step.
-        for *step, _ in (*part.counts.decisions, *part.counts.lost):
-            parts_by_step[tuple(step)].append(part)
+        for end in part.ends:
+            parts_by_step[end.status, end.reason].append(part)
 
     # For each step, it is enough to search a few of the parts in which it occurs.
     searched = {}
     for parts in parts_by_step.values():
         for part in spread(parts, NUM_EXAMPLES):
-            searched[part.origin] = part.outcomes
-    queries = [(origin, _steps_sql(storage, outcomes)) for origin, outcomes in searched.items()]
+            searched[part.origin] = part.rows
+    select = f"SELECT concat(status, {END_REASON}) AS category, sample_id"
+    queries = [(origin, f"{select} FROM ({rows})") for origin, rows in searched.items()]
     for record in tables:
         queries += _largest_groups_sql(storage, record)
 
@@ -329,15 +326,6 @@ def _largest_groups_sql(storage: Storage, record: TableRecord) -> Iterator[tuple
     select = f"SELECT {category} AS category, sample_id FROM"
     for origin, [origin_record] in split_by_origin([record]).items():
         yield origin, f'{select} {scan(storage, origin_record)} WHERE "group" IN ({groups})'
-
-
-def _steps_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
-    """Return SQL for all sample ids, with the funnel step at which each ends as ``category``."""
-    lost = f"SELECT sample_id, status || reason AS later FROM ({lost_sql(storage, outcomes)})"
-    return (
-        f"SELECT concat(status, {REASON}, later) AS category, sample_id "
-        f"FROM {scan(storage, outcomes[0])} LEFT JOIN ({lost}) USING (sample_id)"
-    )
 
 
 def _lowest_ids(storage: Storage, rows: str) -> list[tuple[str, list[str]]]:

@@ -22,7 +22,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the rows of {{ $labels.phase }} fail"
-          description: 'The reasons: nextscale sql "SELECT reason, count(*) FROM results GROUP BY ALL"'
+          description: 'The reasons: nextscale sql "SELECT reason, count(*) FROM outcomes GROUP BY ALL"'
 
       - alert: NextscaleMemoryRunsOut
         expr: sum by (dataset, phase) (increase(ray_nextscale_smaller_batches_total[15m])) > 0

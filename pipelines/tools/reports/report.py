@@ -155,7 +155,7 @@ def _sections(
     """
     storage = recipe.storage
     dataset = recipe.dataset
-    steps = funnel.funnel(storage, dataset, con)
+    steps = funnel.funnel(storage, dataset)
     footage = sum_footage(recipe, subset)
     captions = load_record(subset.storage, Tables.CAPTIONS.of(dataset))
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.has_images else None

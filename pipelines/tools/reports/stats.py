@@ -64,7 +64,7 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
         open_subset(storage, recipe.dataset, exact=exact) as subset,
         databases.borrow(subset.storage) as con,
     ):
-        yield from funnel_lines(funnel(storage, recipe.dataset, con))
+        yield from funnel_lines(funnel(storage, recipe.dataset))
         footage = sum_footage(recipe, subset)
         if footage:
             yield ""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.chat_server import chat_server
+from tests.outcomes import check_outcomes
 from tests.pipelines.histories import media
 from tests.pipelines.histories.driver import (
     COPY,
@@ -65,6 +66,7 @@ def replay(history: History, folder: Path, counts: Counter | None = None) -> Non
             try:
                 getattr(inputs if hasattr(inputs, name) else commands, name)(*arguments)
                 num_answers = commands.check_payments()
+                check_outcomes(commands.driver.storage)
             except Exception as error:
                 lines = "".join(f"    {line},\n" for line in history.operations[:number])
                 error.add_note(f"replay(History({history.layout!r}, [\n{lines}]), tmp_path)")

@@ -212,7 +212,7 @@ def test_a_killed_run_leaves_a_working_workspace(large, first_run):
     # A killed run leaves a temporary file instead of the subset, and no counts.
     [path] = stored_subsets(storage)
     Path(storage.path(path)).rename(storage.path(f"{path}.tmp-{'0' * 32}"))
-    storage.remove("summaries/d/_counts.json")
+    storage.remove("outcomes")
     with open_subset(storage, "d") as sample:
         assert results(sample.examples) == expected
     assert funnel(storage, "d") == first_run[1]
