@@ -82,7 +82,7 @@ def curate_datasets(
     datasets = distinct_datasets(recipes)
     _calibrate_on_all(datasets, yes=yes)
     selective = _selective_components(mixture, recipes)
-    documents = {}
+    documents: Documents = {}
     for recipe in datasets:
         is_selective = any(recipes[name].tokens_name == recipe.tokens_name for name in selective)
         documents |= _tokenize(recipe, () if is_selective else None, yes=yes)

@@ -239,7 +239,8 @@ def _join_part(
         ends = con.execute(
             f"SELECT ended_in, status, {END_REASON}, count(*) FROM joined GROUP BY ALL ORDER BY ALL"
         ).fetchall()
-    return writer and writer.write(part.origin, lambda: rows), list(map(list, ends))
+    file = writer.write(part.origin, lambda: rows) if writer else None
+    return file, list(map(list, ends))
 
 
 def _sum_parts(

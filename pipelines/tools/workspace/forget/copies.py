@@ -80,7 +80,7 @@ def read_contents(stored: Stored, sources: Sequence[Source], ids: frozenset[str]
 
 def _hash_rows(storage: Storage, source: Source, path: str, rows: Rows) -> pa.Table:
     """Return the source, id and content ``hashes`` for some rows of a part of the samples."""
-    samples = storage.read_rows(path, rows)
+    samples = storage.read_rows(path, rows.tolist())
     # A subset only hides a sample, whose media are still there.
     errors = pc.if_else(is_left_out(samples), None, samples["error"])
     samples = samples.set_column(samples.column_names.index("error"), "error", errors)
