@@ -20,7 +20,15 @@ from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of, origin_prefixes
-from nextscale.infra.tables.records import Part, TableRecord, load_variants
+from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
+from nextscale.infra.tables.records import (
+    ONLY_NEEDED,
+    Part,
+    TableRecord,
+    lineage,
+    load_record,
+    load_variants,
+)
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Retry
@@ -306,7 +314,7 @@ def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
     old = stored(storage, phase)
     if old is None:
         return None
-    candidates = [old]
+    candidates = [old, *_load_twin(storage, phase)]
     # If the filter only adds to the latest one, as for corrected captions, no rows are missing.
     has_all_rows = (phase.row_filter or "").startswith(old.row_filter or "")
     if old.row_filter != phase.row_filter and not (has_all_rows and old.row_spec == phase.row_spec):
@@ -317,6 +325,27 @@ def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
         if (record.row_spec, record.key) == (phase.row_spec, phase.key)
     ]
     return max(reusable, key=lambda record: record.num_rows, default=None)
+
+
+def _load_twin(storage: Storage, phase: PhaseSpec) -> list[TableRecord]:
+    """Return the variant of documents or tokens that only differs by `ONLY_NEEDED`, if any."""
+
+    def toggle(table: str, row_filter: str | None) -> str | None:
+        if not Tables.DOCUMENTS.includes(table):
+            return row_filter
+        if row_filter and row_filter.endswith(ONLY_NEEDED):
+            return row_filter.removesuffix(ONLY_NEEDED) or None
+        return f"{row_filter or ''}{ONLY_NEEDED}"
+
+    if parse_table(phase.table).kind not in (Tables.DOCUMENTS, *TOKENIZING):
+        return []
+    inputs = (replace(old, row_filter=toggle(old.table, old.row_filter)) for old in phase.inputs)
+    row_filter = toggle(phase.table, phase.row_filter)
+    planned = TableRecord(
+        phase.table, "", phase.row_spec, "", (), {}, lineage(inputs), row_filter=row_filter
+    )
+    twin = load_record(storage, phase.table, planned.settings)
+    return [twin] if twin is not None and twin.settings == planned.settings else []
 
 
 def is_finished(path: str, existing: set[str]) -> bool:

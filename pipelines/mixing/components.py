@@ -126,11 +126,13 @@ def tokenize_and_pack(
     """
     components = select(documents)
     names = _selective_components(mixture, recipes)
-    unchanged = _with_prefixes(mixture, components, _stored_fractions(mixture))
-    if not names or _has_packs(mixture, unchanged, recipes):
-        return _pack(mixture, unchanged if names else components, recipes)
+    stored_fractions = _stored_fractions(mixture)
+    if not names or (not stored_fractions and _has_packs(mixture, components, recipes)):
+        return _pack(mixture, components, recipes)
 
     fractions = _first_fractions(mixture, components, names)
+    if _has_packs(mixture, _with_prefixes(mixture, components, stored_fractions), recipes):
+        fractions = stored_fractions  # One pass shows whether these prefixes have new documents.
     while True:
         extended = {recipes[name].tokens_name: recipes[name] for name in names}
         for tokens_name, recipe in extended.items():

@@ -34,6 +34,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, group_by_source
 from nextscale.pipelines.decisions.columns import EMBEDDING, sparse_versions
 from nextscale.pipelines.decisions.values import columns_of, value_sql
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import is_left_out
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
@@ -73,6 +74,8 @@ class SampleInput:
     # The overrides, with the parts of this source only. Their corrected captions apply.
     overrides: TableRecord | None = None
     passes_kept: bool = False  # Whether the samples that the overrides keep pass the gate.
+    # If it is given, the samples that its previous version has scored also pass the gate.
+    scored: Job | None = None
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -141,6 +144,9 @@ class SampleInput:
         if self.passes_kept and self.overrides and self.overrides.parts[part].num_rows:
             con.register("overrides", storage.read_table(self.overrides.path(part)))
             condition += " OR sample_id IN (SELECT sample_id FROM overrides WHERE keep)"
+        if self.scored is not None:
+            con.register("scored", self.scored.old_rows(self.scored.old_parts(part)))
+            condition += " OR sample_id IN (SELECT sample_id FROM scored)"
         return con.sql(
             f"SELECT sample_id FROM (SELECT * EXCLUDE (error) FROM s {joins} WHERE {no_errors}) "
             f"WHERE {condition}"

@@ -56,7 +56,8 @@ class Interleaved(JsonRows):
         """Hash each document and all its images. Those that ``page_images`` lacks are read."""
         documents = rows["bytes"].to_pylist()
         wanted = [wanted_names(data, sys.maxsize) for data in documents]
-        loaded = rows["page_images"].to_pylist()
+        has_images = "page_images" in rows.column_names
+        loaded = rows["page_images"].to_pylist() if has_images else [[]] * len(rows)
         unread = [names[len(images) :] for names, images in zip(wanted, loaded, strict=True)]
         remaining = read_page_images(source, rows, unread).to_pylist()
         return [

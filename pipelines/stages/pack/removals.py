@@ -23,7 +23,7 @@ def count_removals(
     """Count a component's documents by the first step that removes them.
 
     A document with several repeats or pieces counts once, and is packed if any of them is. A kept
-    sample that no mixture has needed counts as one document.
+    sample without tokens counts as one document, even if it is a turn of an edit.
 
     Args:
         storage: The workspace.
@@ -59,6 +59,7 @@ def count_removals(
         # `is_packed` is false if the plan rejects a document, and null if it does not list it.
         ("NOT is_packed", "reason"),
         ("is_packed IS NULL", "'beyond its share'"),
+        ("false", "'not needed'"),  # These samples have no tokens.
         ("true", f"'{PACKED}'"),
     ]
 
@@ -97,7 +98,7 @@ def _count_untokenized_sql(storage: Storage, component: PackComponent) -> str:
         for record in component.decisions
     )
     tokenized = f"SELECT unnest(sample_ids) AS sample_id FROM {scan(storage, component.tokens)}"
-    step = "'beyond its share'"
+    step = "'not needed'"
     for record in component.where:
         rejected = f"SELECT sample_id FROM {scan(storage, record)} WHERE repeats = 0"
         step = f"if(sample_id IN ({rejected}), 'where', {step})"

@@ -222,7 +222,9 @@ def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool
         counts=add_counts(block.counts for block in blocks),
     )
 
-    if not totals.num_documents and not (component.prefix and component.where):
+    # With a prefix, the documents that `where` rejects are not even tokenized.
+    has_other_cause = component.tasks or component.tokens.num_failed
+    if not totals.num_documents and (has_other_cause or not (component.prefix and component.where)):
         tasks = f" of task {' or '.join(component.tasks)}" if component.tasks else ""
         raise ConfigError(
             f"{component.tokens.table} has no documents{tasks} to pack: run `nextscale stats`"

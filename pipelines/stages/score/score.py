@@ -9,7 +9,7 @@ if they can (see `engine.one_pass`).
 
 The first group also stores what each sample contains (see `sources.contents`). If it has a gate, or
 if there is no group, the table ``scores/<source>/contents`` does this instead. This table skips the
-samples that a rule rejects without their media, and so do all later groups.
+new samples that a rule rejects without their media, and so do all later groups.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -31,12 +31,13 @@ from nextscale.pipelines.decisions.columns import (
     with_content_hashes,
 )
 from nextscale.pipelines.decisions.values import VERSION, columns_of
+from nextscale.pipelines.engine.job import Job, reusable_record
 from nextscale.pipelines.engine.one_pass import share_workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import Follower
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.stages import split_stages
-from nextscale.pipelines.engine.table import TableAction, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize, stored
 from nextscale.pipelines.recipes.recipe import (
     CONTENTS_GROUP,
     RULES_GATE,
@@ -119,7 +120,7 @@ def _screen_source(
         if gate and overrides is not None:
             rows = replace(rows, overrides=_select_parts(overrides, samples), passes_kept=True)
         phase = _score_phase(CONTENTS_GROUP, Pool(), score_schema(()), (), rows)
-        tables += (run(recipe.storage, phase),)
+        tables += (run(recipe.storage, _keep_scored(recipe, phase) if gate else phase),)
     return tables
 
 
@@ -132,6 +133,21 @@ def _early_gate(source: Source, recipe: Recipe) -> str | None:
         return None
     # The first image of several edits in a row decides whether they are held out for validation.
     return f'{condition} OR "group" IS NOT NULL'
+
+
+def _keep_scored(recipe: Recipe, phase: Phase) -> Phase:
+    """Let the samples that already have scores pass the `_early_gate` of the hashing phase.
+
+    They may have been trained on or held out. Their hashes pass this on to their duplicates.
+    """
+    rows = phase.input
+    assert isinstance(rows, SampleInput)
+    if rows.overrides is not None:  # Other datasets with this source keep other samples.
+        phase = replace(phase, row_filter=f"{phase.row_filter} or kept in {recipe.dataset}")
+    previous = reusable_record(recipe.storage, phase) or stored(recipe.storage, phase)
+    if previous is None:
+        return phase
+    return replace(phase, input=replace(rows, scored=Job(recipe.storage, phase, previous)))
 
 
 def _hashing_group(recipe: Recipe) -> ScoreGroup | None:
@@ -203,6 +219,8 @@ def score_sources(
                 # Other datasets with this source keep their own version of the table.
                 row_filter = f"{phase.row_filter or ''} with the captions of {recipe.dataset}"
                 phase = replace(phase, row_filter=row_filter)
+            if early_gate and hashes_contents:
+                phase = _keep_scored(recipe, phase)
             # Other inputs load columns of earlier tables, and texts are cheap to read again.
             if type(rows) is SampleInput and recipe.has_images:
                 phase = replace(phase, followers=_find_followers(recipe, group, rows))

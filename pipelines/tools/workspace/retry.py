@@ -27,7 +27,7 @@ from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.table import Table, materialize, stored
+from nextscale.pipelines.engine.table import Table, load_input, materialize, stored
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
     check,
@@ -125,11 +125,17 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
 
     # The DAG only continues to the tables that exist.
     steps: list[Step] = ["curate"]
-    if _stored(recipe, Tables.TOKENS) is not None:
+    documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
+    tokens = _stored(recipe, Tables.TOKENS)
+    if tokens is not None and documents is not None:
+        documents = load_input(recipe.storage, tokens, documents.table)
+    # If only mixtures have needed documents, the others are still not built.
+    is_partial = documents is not None and documents.has_only_needed
+    if tokens is not None:
         steps.append("tokenize")
-        if _stored(recipe, Tables.PACKS) is not None and recipe.pack is not None:
+        if _stored(recipe, Tables.PACKS) is not None and recipe.pack is not None and not is_partial:
             steps.append("pack")
-    run_dag(Run(recipe, run, steps=steps))
+    run_dag(Run(recipe, run, steps=steps, components=() if is_partial else None))
     return outcomes
 
 

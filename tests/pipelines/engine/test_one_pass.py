@@ -38,6 +38,7 @@ from nextscale.pipelines.tools.reports.what_if import what_if_lines
 from nextscale.pipelines.tools.workspace import init
 from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from tests.pipelines.conftest import this_process
+from tests.pipelines.projects import save_recipe, save_rows
 from tests.scenes import query
 
 # Workers cannot import a test module: its classes travel by value.
@@ -329,7 +330,9 @@ def test_the_same_samples_are_kept_as_if_all_were_read(curate_here, rule):
     assert kept[0] == kept[1]
 
 
-def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copies(curate_here):
+def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copies(
+    curate_here, capsys
+):
     Path("data/80.png").write_bytes(Path("data/87.png").read_bytes())
     Path("data/81.png").write_bytes(Path("data/86.png").read_bytes())
     recipe = make_recipe(rules=[by_name(82)])
@@ -337,6 +340,7 @@ def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copie
 
     request = Request(where="key IN ('80.png', '86.png')", with_copies=True)
     assert forget_samples(recipe, request)
+    assert "rejected 2 samples without reading them" in capsys.readouterr().out
     curate_here(recipe)
     keys = [key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")]
     assert sorted(keys) == ["82.png", "83.png", "84.png", "85.png"]
@@ -344,6 +348,20 @@ def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copie
     [(unread_copy,)] = query(recipe, "SELECT sample_id FROM samples WHERE key = '81.png'")
     [row] = read_samples(nextscale.connect(recipe), recipe.sources, "d", [unread_copy])
     assert (row["bytes"], row["error"]["type"]) == (None, "forgotten")
+
+
+def test_an_unread_page_can_be_forgotten_and_the_others_are_still_shown(curate_here):
+    pages = [{"texts": ["A page.", None], "images": [None, f"{n}.png"], "n": n} for n in (80, 81)]
+    save_rows("data/pages.jsonl", pages)
+    rules = [{"name": "first", "keep": "(metadata ->> 'n')::INT = 80"}]
+    recipe = nextscale.load_recipe(
+        save_recipe("data", "jsonl", media="web", decide={"rules": rules})
+    )
+    curate_here(recipe)
+    assert forget_samples(recipe, Request(where="(metadata ->> 'n')::INT = 81"))
+    [(kept,)] = query(recipe, "SELECT sample_id FROM results WHERE status = 'kept'")
+    [row] = read_samples(nextscale.connect(recipe), recipe.sources, "data", [kept])
+    assert row["error"] is None
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog
+from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
@@ -244,6 +245,12 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     places = find_places(storage, removal)
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
     _print_plan(storage, removal, places, exports)
+    if num_unread := _count_unread(recipe):
+        print(
+            f"warning: rules have rejected {num_unread:,} samples without reading them. Identical "
+            "copies among them can never be used. To remove these and to find similar ones, first "
+            "run `nextscale curate` without the rules that need no media"
+        )
     if request.dry_run:
         return not removal.untested
 
@@ -264,6 +271,26 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     purge_request(storage)
     _print_result(removal, num_versions, is_verified=must_verify)
     return not removal.untested
+
+
+def _count_unread(recipe: Recipe) -> int:
+    """Return how many samples an early rule has kept the recipe's runs from reading."""
+    if not recipe.decide.early_rules:
+        return 0
+    with catalog.connect(recipe.storage, query="scores decisions", dataset=recipe.dataset) as con:
+        views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
+        groups = [
+            name for name in views if name.startswith("scores_") and name != "scores_blocklist"
+        ]
+        if "decisions" not in views or not groups:
+            return 0
+        scored = " UNION ALL ".join(f"SELECT sample_id FROM {quote(name)}" for name in groups)
+        [(count,)] = con.execute(
+            f"SELECT count(*) FROM decisions ANTI JOIN ({scored}) USING (sample_id) "
+            "WHERE dataset = ? AND list_contains(?, split_part(reason, ':', 1))",
+            [recipe.dataset, [rule.name for rule in recipe.decide.early_rules]],
+        ).fetchall()
+    return int(count)
 
 
 def _print_plan(storage: Storage, removal: Removal, places: Places, exports: list[Storage]) -> None:

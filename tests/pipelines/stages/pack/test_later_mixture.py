@@ -18,7 +18,7 @@ from nextscale.pipelines.mixtures import mix
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline import text
-from tests.pipelines.projects import command, save_recipe, save_rows
+from tests.pipelines.projects import command, save_image, save_recipe, save_rows
 
 FIRST = [{"packs": "first"}]
 
@@ -144,6 +144,47 @@ def test_growth_and_moved_files_keep_the_tokens_of_another_mixture():
     mix("first.yaml")
     assert packed("first") == Counter(range(8))
     assert count_tokenized()[1] == 11
+
+
+@pytest.mark.integration
+def test_a_mixture_a_retry_and_the_datasets_own_run_repeat_no_work():
+    save_texts(8)
+    command("run", "texts.yaml", "--until", "tokenize")
+    save_rows("texts/new.jsonl", [{"text": f"{n} is a number.", "n": n} for n in range(100, 106)])
+    mix(save_mixture("first", below(102)))
+    command("workspace", "retry", "texts.yaml")
+    assert count_tokenized() == [10, 10]
+    command("run", "texts.yaml", "--until", "tokenize")
+    assert count_tokenized() == [14, 14]
+    save_rows("texts/newer.jsonl", [{"text": "200 is a number.", "n": 200}])
+    mix("first.yaml")
+    assert count_tokenized() == [14, 14]
+
+
+@pytest.mark.integration
+def test_a_mixture_notices_documents_that_newly_have_its_task():
+    for number in range(8):
+        save_image(f"photos/{number}.png", number, 64, f"Pattern number {number}.")
+    component = {"recipe": "photos.yaml", "tasks": ["i2t"], "where": "width > 0"}
+    mixture = save_mixture("captions", component, packing={"tokens_per_pack": 400})
+    counts = []
+    for inversion in (0.5, 1.0):
+        save_recipe("photos", tokenize={}, documents={"level": 64, "inversion": inversion})
+        counts.append(mix(mixture).removals["texts"]["packed"])
+    assert counts[0] < counts[1] == 8
+
+
+@pytest.mark.integration
+def test_a_rule_without_media_does_not_hide_that_a_copy_was_used():
+    save_texts(8)
+    mix(save_mixture("first", below(4)))
+    save_rows("texts/new.jsonl", [{"text": "000 is a number.", "n": 100}])
+    rules = [{"name": "late", "keep": "(metadata->>'n')::INT >= 2"}]
+    later = json.loads(Path("texts.yaml").read_text())
+    later |= {"dataset": "best", "duplicates": {}, "decide": {"rules": rules}}
+    Path("best.yaml").write_text(json.dumps(later))
+    mix(save_mixture("second", {"recipe": "best.yaml"}, exclude=FIRST))
+    assert packed("second") == Counter(range(4, 8))
 
 
 def test_a_later_mixture_has_exactly_the_unused_documents():
