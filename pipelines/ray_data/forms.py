@@ -142,6 +142,14 @@ def schema_of(batch: pa.Table) -> pa.Schema:
     return pa.schema(zip(batch.column_names, types, strict=True))
 
 
+def restore_nulls(block: pa.Table) -> pa.Table:
+    """Give the columns without any value the type null, which Ray can join with any other type."""
+    for index, field in enumerate(schema_of(block)):
+        if field.type != block.schema.field(index).type:
+            block = block.set_column(index, field, pa.nulls(len(block)))
+    return block
+
+
 def restore(values: Column, type_: pa.DataType | None = None) -> Column:
     """Return a column with plain Arrow values, of the given type if there is one.
 

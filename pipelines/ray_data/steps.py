@@ -50,6 +50,7 @@ from nextscale.pipelines.ray_data.forms import (
     read_column,
     require_columns,
     restore,
+    restore_nulls,
     schema_of,
     survive_numpy,
     to_metadata,
@@ -249,6 +250,8 @@ def map_step(
             step.workspace.check(writable=True)
             forgotten.require_finished(step.workspace)
             upgrade_workspace(step.workspace)
+    # A batch may span a block with errors, and one whose empty `error` NumPy has turned into NaN.
+    dataset = dataset.map_batches(restore_nulls, batch_format="pyarrow", batch_size=None)
     for index, operator in enumerate(step.operators):
         if isinstance(operator, RequestParameters) and operator.asks_model:
             _check_model(step, operator)
