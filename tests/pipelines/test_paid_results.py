@@ -468,7 +468,7 @@ def test_a_takedown_finds_the_verdicts_about_pixels_that_another_name_has_paid_f
     assert len({row["text"] for row in read_answers("workspace")}) == 19
 
 
-def test_a_judge_does_not_take_changed_pixels_for_their_file(server):
+def test_a_judge_never_gets_pixels_that_differ_from_their_file(server):
     Path("negative.py").write_text(
         "import pyarrow as pa\n"
         "from nextscale.infra.image.pixels import images_of, to_struct\n"
@@ -482,8 +482,9 @@ def test_a_judge_does_not_take_changed_pixels_for_their_file(server):
     curate(server, scores=scores)
     server.take_count()
     scores[1]["operators"].insert(0, {"use": "negative:invert", "columns": {"is_negative": "bool"}})
-    curate(server, scores=scores)
-    assert server.take_count() == 2
+    # Otherwise, the stored verdicts on the originals would count for the negatives.
+    assert "replaces `image`" in curate(server, scores=scores, status=2)
+    assert server.take_count() == 0
 
 
 @pytest.mark.integration
