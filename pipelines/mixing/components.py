@@ -86,7 +86,10 @@ def curate_datasets(
     for recipe in datasets:
         is_selective = any(recipes[name].tokens_name == recipe.tokens_name for name in selective)
         documents |= _tokenize(recipe, () if is_selective else None, yes=yes)
-        if not (has_kept_samples(recipe) if is_selective else count_documents(recipe)):
+        is_empty = not (has_kept_samples(recipe) if is_selective else count_documents(recipe))
+        if is_empty or not is_selective:  # The others get their summary with their documents.
+            log_kept_samples(recipe)
+        if is_empty:
             raise ConfigError(
                 f"dataset {recipe.dataset} has no documents: apply the fix above, or remove its "
                 "component"
@@ -133,6 +136,7 @@ def tokenize_and_pack(
     fractions = _first_fractions(mixture, components, names)
     if _has_packs(mixture, _with_prefixes(mixture, components, stored_fractions), recipes):
         fractions = stored_fractions  # One pass shows whether these prefixes have new documents.
+    selective = distinct_datasets({name: recipes[name] for name in names})
     while True:
         extended = {recipes[name].tokens_name: recipes[name] for name in names}
         for tokens_name, recipe in extended.items():
@@ -144,10 +148,23 @@ def tokenize_and_pack(
             documents = documents | _tokenize(recipe, needing, yes=yes)
         components = select(documents)
         try:
-            return _pack(mixture, _with_prefixes(mixture, components, fractions), recipes)
+            result = _pack(mixture, _with_prefixes(mixture, components, fractions), recipes)
         except ShortPrefixError as error:
             fractions |= error.fractions
             names = list(error.fractions)
+        except ConfigError:
+            _summarize(selective, documents)  # It may explain why documents are missing.
+            raise
+        else:
+            _summarize(selective, documents)
+            return result
+
+
+def _summarize(recipes: Iterable[Recipe], documents: Documents) -> None:
+    """Log what each dataset has kept and lost, with the documents of its level."""
+    for recipe in recipes:
+        save_record(recipe.storage, documents[recipe.tokens_name])
+        log_kept_samples(recipe)
 
 
 def _tokenize(
@@ -155,8 +172,6 @@ def _tokenize(
 ) -> Documents:
     """Update a dataset up to its tokens, as far as the ``components`` need them, or else fully."""
     tables = update_recipe(recipe, select_steps(recipe, "tokenize"), yes=yes, components=components)
-    if not components:  # Later passes would repeat these lines.
-        log_kept_samples(recipe)
     return {recipe.tokens_name: tables[Tables.DOCUMENTS.of(recipe.dataset)]}
 
 

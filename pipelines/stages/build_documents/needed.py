@@ -44,6 +44,8 @@ def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackCompone
         components: The mixture's components with these documents. With none, the phase only keeps
             the documents that have tokens.
     """
+    if any(item.fraction == 1 and not (item.where or item.tasks) for item in components):
+        return phase
     storage = recipe.storage
     all_documents = stored(storage, phase)
     no_documents = TableRecord(phase.table, fingerprint="", row_spec="", key="", parts=())

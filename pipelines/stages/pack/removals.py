@@ -99,6 +99,9 @@ def _count_untokenized_sql(storage: Storage, component: PackComponent) -> str:
     )
     tokenized = f"SELECT unnest(sample_ids) AS sample_id FROM {scan(storage, component.tokens)}"
     step = "'not needed'"
+    for record in component.held_out:
+        related = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'related'"
+        step = f"if(sample_id IN ({related}), 'related to held out', {step})"
     for record in component.where:
         rejected = f"SELECT sample_id FROM {scan(storage, record)} WHERE repeats = 0"
         step = f"if(sample_id IN ({rejected}), 'where', {step})"

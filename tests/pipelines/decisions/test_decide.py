@@ -21,7 +21,7 @@ from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.pipelines.decisions.balance import Balance
+from nextscale.pipelines.decisions.balance import Balance, cap_for_skew
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.decide import Decide, Decision, changed_cuts, decide
 from nextscale.pipelines.decisions.rules import Rule
@@ -200,9 +200,14 @@ def balanced(kept: list[Row], balance: Balance) -> dict[str, int]:
         share = {topic: n ** (1 / balance.temperature) / n for topic, n in left.items()}
         for topic in share:
             rate[topic] *= share[topic] / max(share.values())
+    cap = balance.cap
+    if not (
+        balance.keep_rates or balance.temperature or cap
+    ):  # test_balance.py checks the default.
+        cap = cap_for_skew([len(ids) for ids in by_topic.values()])
     kept_ids = []
     for topic, ids in by_topic.items():
-        kept_ids += [id_ for id_ in ids if drawn[id_] < rate[topic]][: balance.cap]
+        kept_ids += [id_ for id_ in ids if drawn[id_] < rate[topic]][:cap]
     return {id_: int(id_ in kept_ids) for id_ in drawn}
 
 

@@ -48,7 +48,7 @@ def recipe_in(folder: Path):
     rules = [
         {"name": "rare", "keep": "(metadata ->> 'n')::INT <> 295"},
         {"name": "copy", "keep": "NOT exact_duplicate"},
-        {"name": "early", "keep": "(metadata ->> 'n')::INT % 4 > 0"},
+        {"name": "early", "keep": "(metadata ->> 'n')::INT % 4 > 0 AND num_chars > 0"},
     ]
     return build_recipe(
         {
@@ -189,7 +189,7 @@ def test_a_grown_dataset_counts_only_new_parts_and_gets_exact_totals(large, tmp_
 
     # One new file is counted once, and one new subset replaces the old subset.
     write_texts(tmp_path / "b" / "2.jsonl", 20)
-    count_calls = record_calls(monkeypatch, counts, "_count_in_task")
+    count_calls = record_calls(monkeypatch, counts, "_join_part")
     write_calls = record_calls(monkeypatch, subset, "_write_subset")
     result = run(large)
     assert run(large).funnel == result.funnel

@@ -46,7 +46,7 @@ def test_images_of_one_subject_become_documents_with_the_judges_instruction(
 ) -> None:
     write_pages(tmp_path / "pages", photos)
     recipe = tmp_path / "pages.yaml"
-    source = {"name": "pages", "kind": "folder", "path": str(tmp_path / "pages")}
+    source = {"name": "site", "kind": "folder", "path": str(tmp_path / "pages")}
     tree = {
         "dataset": "pages",
         "workspace": str(tmp_path / "workspace"),

@@ -322,8 +322,8 @@ def test_transitions_alternate_with_frames_and_all_tokens_have_loss(
 def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     settings |= {"concurrency": 1, "max_retries": 0}
-    # The fourth and the fifth request fail. All later requests succeed.
-    answers += [ANSWER, ANSWER, ANSWER, (500, b"down"), (400, b"refused")]
+    # Two requests fail, which are too far apart to belong to the same clip.
+    answers += [*[ANSWER] * 3, (500, b"down"), *[ANSWER] * 25, (400, b"refused")]
     phase = clips.transitions(**settings)
     first_captions = materialize(clips.storage, phase)
     old_parts = rows_of(clips.storage, first_captions)

@@ -33,7 +33,7 @@ def recipe(tmp_path_factory, photos):
         patch.chdir(tmp_path_factory.mktemp("explore"))
         add_shapes(range(60))
         add_photos(photos)
-        decide = {"rules": [{"name": "red", "keep": "caption NOT LIKE '%red %'"}]}
+        decide = {"rules": [{"name": "red", "keep": "caption NOT LIKE '%red %' AND width > 0"}]}
         return curate_scenes(decide=decide)
 
 
