@@ -195,7 +195,7 @@ def _check_level(recipe: Recipe, plan: RunPlan, steps: Sequence[Step]) -> None:
 
 def _warn_about_skewed_packs(recipe: Recipe, name: str) -> None:
     """Name the packs of version 0.1 in which inversion has followed the resampling."""
-    if not isinstance(recipe, ImageRecipe) or not recipe.shared_draw_skews_tasks:
+    if not recipe.shared_draw_skews_tasks:
         return
     for packs in packs_of(recipe.storage, recipe.dataset):
         if packs.metadata.get(HAS_FACTS) or packs.table.endswith(VALIDATION_SUFFIX):

@@ -173,8 +173,18 @@ class ImageRecipe(Recipe):
         object.__setattr__(self, "captions", captions)
 
     @property
+    def image_changes(self) -> list[str]:
+        document = self.documents.operator
+        blurring = (
+            [f"The boxes in `{document.blur_boxes}` are blurred."] if document.blur_boxes else []
+        )
+        transforms = (
+            f"The function `{item.use}` has changed the images." for item in document.transforms
+        )
+        return [*blurring, *transforms]
+
+    @property
     def shared_draw_skews_tasks(self) -> bool:
-        """Whether inversion would prefer the resampled images if it used their random numbers."""
         balance = self.decide.balance
         has_same_seed = balance is not None and balance.seed == self.documents.inversion_seed
         return has_same_seed and 0 < self.documents.inversion < 1

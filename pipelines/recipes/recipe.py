@@ -609,6 +609,16 @@ class Recipe:
             )
 
     @property
+    def image_changes(self) -> list[str]:
+        """Sentences on how documents and exports change the images, besides their size."""
+        return []
+
+    @property
+    def shared_draw_skews_tasks(self) -> bool:
+        """Whether inversion would prefer the resampled images if it used their random numbers."""
+        return False
+
+    @property
     def aligns_edits(self) -> bool:
         """Whether documents apply the score ``alignment`` to their images."""
         return False

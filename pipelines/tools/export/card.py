@@ -15,7 +15,6 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.operator import name_of
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary.card_facts import METADATA_FIELDS, describe_rule, licence_sql
 from nextscale.pipelines.summary.funnel import NOT_SAMPLES
@@ -152,14 +151,7 @@ def _describe(recipe: Recipe, settings: Settings) -> str:
         fields = "all"
     else:
         fields = ", ".join(f"`{field}`" for field in settings.fields) or "none"
-    changes = []
-    if isinstance(recipe, ImageRecipe):
-        document = recipe.documents.operator
-        if document.blur_boxes:
-            changes.append(f"The boxes in `{document.blur_boxes}` are blurred.")
-        changes += [
-            f"The function `{item.use}` has changed the images." for item in document.transforms
-        ]
+    changes = recipe.image_changes
     return " ".join(
         [
             f"The files have {size}, without EXIF data or other tags.",
