@@ -285,7 +285,9 @@ def dataset_sql(
         joins["oversized"] = oversized
         not_packed.append("oversized.not_packed")
 
-    failure = f"coalesce({', '.join(errors)})"
+    # A later table may be older than the decisions, and still have a sample that they reject.
+    later_errors = [_if_selected_sql(error, "NULL") for error in errors[1:]]
+    failure = f"coalesce({', '.join([errors[0], *later_errors])})"
     reason = f"coalesce({reason}, {failure}.stage || ':' || {failure}.type, {override_reason})"
     is_kept = f"{failure} IS NULL AND {status} = 'kept'"
     final_status = (

@@ -49,6 +49,12 @@ def create_benchmark(
     if folder.exists():
         raise ConfigError(f"--output {folder} exists: name a new folder")
 
+    if any(early.name == rule for early in recipe.decide.early_rules):
+        raise ConfigError(
+            f"the rule `{rule}` applies before the pairs are read, so their copies in the training "
+            "data are unknown: add `AND width > 0` to it, and run `nextscale curate`"
+        )
+
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
         chosen, num_shared = _choose_pairs(con, decided, by, rule, num_samples)

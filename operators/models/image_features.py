@@ -46,6 +46,7 @@ TokenIds = NDArray[np.int64]
 LOGIT_SCALE = 100.0
 _DEFAULT_ROWS = (2, 32)  # Default batch sizes on a CPU and on a GPU.
 _LIBRARIES = ("torch", "transformers", "open_clip_torch")  # These load the encoders.
+_SHORT_TEXT_CHARACTERS = 400  # Longer texts rarely fit into a context of 64 or 77 tokens.
 _TEXT_BOUNDARIES = (r"[.!?]\s|[。！？\n]", r"\s", ".")  # Sentences, words and characters.
 
 
@@ -178,9 +179,18 @@ class ImageFeatures(Operator):
         """Return the token ids [pieces, context] of each text's pieces from `split_text`."""
         if not texts:
             return []
-        [empty] = self._tokenize([""])
-        pieces = (self.split_text(text, empty) or [("", empty)] for text in texts)
-        return [np.stack([ids for _, ids in text_pieces]) for text_pieces in pieces]
+        # One call is faster for the many texts that fit. Long ones are only tokenized in pieces.
+        short = [text for text in texts if len(text) <= _SHORT_TEXT_CHARACTERS]
+        empty, *rows = self._tokenize(["", *short])
+        fitting = {
+            text: ids for text, ids in zip(short, rows, strict=True) if _is_padded(ids, empty)
+        }
+        return [
+            fitting[text][None]
+            if text in fitting
+            else np.stack([ids for _, ids in self.split_text(text, empty)] or [empty])
+            for text in texts
+        ]
 
     def split_text(self, text: str, empty: TokenIds) -> list[tuple[str, TokenIds]]:
         """Halve a text recursively until each piece fits into the text encoder's context.
@@ -189,9 +199,7 @@ class ImageFeatures(Operator):
         """
         if len(text.split()) <= len(empty):  # Each word has at least one token.
             [ids] = self._tokenize([text])
-            # A text that ends like the empty one is padded. The last id is not enough, because CLIP
-            # pads with its end token.
-            if len(text) < 2 or np.array_equal(ids[-2:], empty[-2:]):
+            if len(text) < 2 or _is_padded(ids, empty):
                 return [(text, ids)]
             # The text is truncated exactly if appending a word does not change its tokens.
             if not np.array_equal(ids, self._tokenize([f"{text} end"])[0]):
@@ -356,3 +364,8 @@ def to_lists(rows: list[Features | None], type_: pa.DataType) -> pa.ListArray:
     missing = pa.array([row is None for row in rows], pa.bool_())
     values = pa.array(flat.astype(type_.to_pandas_dtype()), type_)
     return pa.ListArray.from_arrays(offsets, values, mask=missing)
+
+
+def _is_padded(ids: TokenIds, empty: TokenIds) -> bool:
+    """Return whether ids end like those of the empty text. CLIP pads with its end token."""
+    return np.array_equal(ids[-2:], empty[-2:])

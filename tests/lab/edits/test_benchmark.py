@@ -58,11 +58,26 @@ def recipe(tmp_path: Path, photos: Path) -> Path:
         "dataset": "edits",
         "workspace": str(tmp_path / "workspace"),
         "sources": [source],
-        "decide": {"rules": [{"name": "held_out", "keep": "caption NOT LIKE '%1_.'"}]},
+        "decide": {
+            "rules": [{"name": "held_out", "keep": "caption NOT LIKE '%1_.' AND width > 0"}]
+        },
     }
     (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(tree))
     curate(build_recipe(tree), run=materialize)  # type: ignore[arg-type]
     return tmp_path / "recipe.yaml"
+
+
+def test_a_rule_that_keeps_the_pairs_from_being_read_is_refused(
+    recipe: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    recipe.write_text(recipe.read_text().replace(" AND width > 0", ""))
+    assert (
+        cli.main(
+            ["edits", "benchmark", str(recipe), "--by", "source", "--output", str(tmp_path / "out")]
+        )
+        == 2
+    )
+    assert "add `AND width > 0`" in capsys.readouterr().err
 
 
 def test_held_out_pairs_become_a_benchmark_whose_results_are_scored(

@@ -88,7 +88,8 @@ def test_without_a_model_the_pair_is_rejected_and_a_copy_with_a_good_caption_sta
     Path("data/larger.txt").write_text(MENU)
     recipe = starter(IS_LONG)
     curate_here(recipe)
-    reasons = {"0.png": None, "1.png": "useless_caption", "2.png": None, "larger.png": "duplicate"}
+    reasons = {"0.png": None, "1.png": "useless_caption", "2.png": None}
+    reasons["larger.png"] = "useless_caption"  # This condition needs no media, and comes first.
     assert reasons_of(recipe) == reasons
     assert texts_of(recipe) == {"0.png": [GOOD], "2.png": []}
 

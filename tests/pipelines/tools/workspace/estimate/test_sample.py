@@ -48,12 +48,12 @@ def test_ranges_contain_the_truth_although_rows_of_a_file_are_alike(
     load = cache(estimate_sample._load)  # Each tar is indexed only once.
     monkeypatch.setattr(estimate_sample, "_load", lambda s, files, w: load(s, tuple(files), w))
     truth = sum(sizes[1::2])  # Only every other tar has captions.
-    # Draw 40 samples of 100 rows. Each gives (estimate, low, high) for the number of captions.
-    ranges = [num_captions(sample_sources([source], 100, seed)) for seed in range(40)]
+    # Draw 300 samples of 100 rows. Each gives (estimate, low, high) for the number of captions.
+    ranges = [num_captions(sample_sources([source], 100, seed)) for seed in range(300)]
     # The mean of the estimates may differ by sampling noise, but must not be biased.
     assert np.mean([value for value, _, _ in ranges]) == pytest.approx(truth, rel=0.05)
-    # `value_range` promises 9 correct ranges out of 10, which is 36 out of 40.
-    assert sum(low <= truth <= high for _, low, high in ranges) >= 36
+    # `value_range` promises 9 correct ranges out of 10, which is 270 out of 300.
+    assert sum(low <= truth <= high for _, low, high in ranges) >= 270
 
 
 def test_a_large_source_is_not_indexed_as_a_whole(
