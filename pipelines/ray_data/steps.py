@@ -250,15 +250,21 @@ def map_step(
             step.workspace.check(writable=True)
             forgotten.require_finished(step.workspace)
             upgrade_workspace(step.workspace)
+    askers = {
+        index: operator
+        for index, operator in enumerate(step.operators)
+        if isinstance(operator, RequestParameters) and operator.asks_model
+    }
+    for operator in askers.values():
+        _check_model(step, operator)
+
     # A batch may span a block with errors, and one whose empty `error` NumPy has turned into NaN.
     dataset = dataset.map_batches(restore_nulls, batch_format="pyarrow", batch_size=None)
-    for index, operator in enumerate(step.operators):
-        if isinstance(operator, RequestParameters) and operator.asks_model:
-            _check_model(step, operator)
-            if operator.asks_server:
-                dataset = map_questions(
-                    dataset, step.name, step.to_rows, step.operators, index, step.workspace
-                )
+    for index, operator in askers.items():
+        if operator.asks_server:
+            dataset = map_questions(
+                dataset, step.name, step.to_rows, step.operators, index, step.workspace
+            )
 
     batches: dict[str, Any] = {"batch_format": "pyarrow", "batch_size": batch_rows}
     if not options.get("num_gpus"):
