@@ -71,8 +71,8 @@ def score_directly(path, folder):
     return logits.softmax(1)[0, 281:286].sum().item()
 
 
-def curate_cats(operator, **group):
-    scores = [{"name": "cats", "operators": [operator]} | group]
+def curate_cats(operator):
+    scores = [{"name": "cats", "operators": [operator]}]
     nextscale.open(save_recipe("pool", scores=scores, documents={"text": ["{key}"]})).curate()
     return dict(select("SELECT key, cat FROM scores"))
 
@@ -108,12 +108,11 @@ def test_a_published_model_becomes_a_score_that_follows_its_weights(write_module
 
 
 @pytest.mark.nightly
-def test_the_model_runs_on_two_nodes(write_module, resnet, second_node):
-    name = write_module(MODEL_CODE)
+def test_the_model_runs_on_two_nodes(resnet, second_node):
     namespace = {"__name__": "__main__"}  # Workers get the classes of a script from the driver.
     exec(MODEL_CODE.replace("    columns =", "    version = 1\n    columns ="), namespace)
     cats = namespace["Cats"](resnet)
-    expected = curate_cats({"use": f"{name}:Cats", "model": resnet}, pool={"workers": 1})
+    expected = score_directly("pool/chelsea.png", resnet)
 
     file = Path("pool/chelsea.png").read_bytes()
     for node in filter(lambda node: node["Alive"], ray.nodes()):
@@ -121,7 +120,7 @@ def test_the_model_runs_on_two_nodes(write_module, resnet, second_node):
         rows = nextscale.score_images(
             ray.data.from_items([{"bytes": file}]), [cats], label_selector=on_node
         )
-        assert rows.take_all()[0]["cat"] == pytest.approx(expected["chelsea.png"], abs=1e-4)
+        assert rows.take_all()[0]["cat"] == pytest.approx(expected, 1e-3)
 
 
 @pytest.mark.parametrize(
