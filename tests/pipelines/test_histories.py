@@ -21,9 +21,11 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import compact
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.summary.counts import count_outcomes
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import PENDING, load_pending, select_samples
+from tests.outcomes import check_outcomes
 from tests.pipelines.projects import stored_pack_table
 
 STEPS = int(os.environ.get("NEXTSCALE_HISTORY_STEPS", "20"))
@@ -187,6 +189,7 @@ def update(recipe):
     tokens = [materialize(recipe.storage, phase) for phase in token_phases(recipe, documents)]
     if recipe.pack:
         materialize(recipe.storage, stored_pack_table(recipe, *tokens))
+    count_outcomes(recipe.storage, recipe.dataset, save=True)
     write_catalog(recipe.storage)
 
 
@@ -270,8 +273,10 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
             run()
         changes.left = None
         storage.remove(leases.FOLDER)  # Killed processes leave their leases behind.
+        check_outcomes(storage)
         # Finish the removal, if the kill has interrupted one.
         remove(history.recipe(workspace))
+        check_outcomes(storage)
         # Halfway and at the end, compare both datasets with ones that are built from scratch.
         if number in (STEPS // 2, STEPS - 1):
             for dataset in DATASETS:
@@ -349,5 +354,6 @@ def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, ch
                 "SELECT view_name FROM duckdb_views() WHERE NOT internal"
             ).fetchall():
                 con.execute(f'SELECT * FROM "{view}"').fetchall()
+        check_outcomes(resumed)
         run(make_recipe(folder), *arguments)
         assert parts_of(resumed) == expected
