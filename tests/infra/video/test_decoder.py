@@ -93,6 +93,24 @@ def test_frames_keep_their_order_if_a_container_has_only_decoding_times(
     assert (facts.num_frames, facts.fps) == (300, pytest.approx(25))
 
 
+@pytest.mark.parametrize(
+    ("name", "codec", "options", "delay"),
+    [
+        ("a.avi", "libx264", {"sc_threshold": "0"}, 2),  # AVI shows frames when they are decoded.
+        ("a.mp4", "libx265", {"x265-params": "log-level=none"}, 0),
+    ],
+)
+def test_seeking_is_exact_with_a_key_frame_every_250_frames(
+    tmp_path: Path, name: str, codec: str, options: dict[str, str], delay: int
+) -> None:
+    """In decord 0.6.0, the AVI gives frame n mod 250, and HEVC's open groups shift some frames."""
+    path = write_clip(
+        tmp_path / name, range(600), codec, gop=250, size=SIZE, rate=Fraction(25), options=options
+    )
+    numbers = [10, *range(245, 256), 300, *range(495, 506), 590]
+    assert numbers_at(path, *((number + delay + 0.5) / 25 for number in numbers)) == numbers
+
+
 def test_frames_of_a_raw_stream_get_their_times_from_the_frame_rate(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "raw.h264", range(100), size=SIZE, rate=Fraction(25))
     # Each frame shows its number, which is 25 times its time in seconds, rounded down.
