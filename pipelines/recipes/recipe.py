@@ -45,7 +45,7 @@ from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.models.thresholds import SIGLIP2, default_threshold
+from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
     Code,
     NamedOperator,
@@ -684,8 +684,8 @@ class Recipe:
         if not any(model.compares_texts and model.caption_encoder is None for model in models):
             return ()
         return (
-            f"the generated texts of {self.dataset} are not compared with their images: to find "
-            f"wrong ones, set `caption_encoder: {{model: {SIGLIP2}}}` beside their `model`",
+            f"the generated texts of {self.dataset} are not compared with their images: "
+            "set `caption_encoder`",
         )
 
     @property

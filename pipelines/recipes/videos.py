@@ -160,14 +160,9 @@ class VideoRecipe(Recipe):
     @property
     def remarks(self) -> tuple[str, ...]:
         operator = self.transitions.operator
-        if operator.asks_model and operator.between_frames:
+        if operator.asks_model or not operator.between_frames:
             return super().remarks
-        return (
-            *super().remarks,
-            f"the documents of {self.dataset} have no texts between their frames: for a large "
-            "model to write them, set `transitions.operator` to {engine: openai, base_url: "
-            "http://localhost:8000/v1, model: NAME, caption_prompt: describe_clip.txt}",
-        )
+        return (f"{self.dataset} has no texts between its frames: see docs/guides/videos.md",)
 
     def check_sampling(self) -> None:
         if self.clips.shots is not None:

@@ -343,8 +343,7 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
     if count:
         yield (
             f"{subset.format(subset.estimate(count))} of {count_documents(recipe):,} documents of "
-            f"{recipe.dataset} have no given or generated text{_estimated(subset)}: for a model to "
-            f"write it, {recipe.modality.with_captioner}"
+            f"{recipe.dataset} have no text{_estimated(subset)}: {recipe.modality.with_captioner}"
         )
 
 

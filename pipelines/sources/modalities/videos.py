@@ -48,12 +48,7 @@ class Videos(Modality):
     settings = ("video_stream",)
     columns_line = "video_column: COLUMN"
     without_captions = "set `transitions.operator.engine` to none"
-    with_captioner = (
-        "set `transitions.operator` to {engine: transformers, between_frames: false, "
-        "model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct, caption_prompt: caption_clip.txt, "
-        "caption_frames: 1, caption_encoder: {model: google/siglip2-base-patch16-224}, "
-        "min_match: 0.06, max_tokens: 120}"
-    )
+    with_captioner = "copy `transitions` from the recipe of `nextscale init videos --captions`"
     suffixes = VIDEOS
     signature = re.compile(
         rb"....ftyp(?!avi[fs]|hei[cxf]|mif1)|\x1aE\xdf\xa3|RIFF....AVI |\0\0\x01\xba|FLV\x01|OggS"

@@ -357,10 +357,7 @@ def _adapt_to_captions(
             "videos have no given caption, and keep the text as `video_caption` in their metadata"
         )
     if has_clips and not options.server:
-        notes.append(
-            "the documents will have no texts between their frames, because small models invent "
-            "them. For a larger model to write them, use --server http://localhost:8000/v1"
-        )
+        notes.append("the documents will have no texts between their frames: use --server for them")
     names = ", ".join(count.other_fields)
     if names:
         notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")

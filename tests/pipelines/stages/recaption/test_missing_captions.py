@@ -224,11 +224,14 @@ def test_the_advice_for_clips_without_text_gives_the_captioner_of_init(monkeypat
     Path("data/a.mp4").write_bytes(b"x")
     recipe = nextscale.load_recipe(init.create_recipe("videos", "data").path)
 
-    # The advice contains the settings of a captioner, as YAML in braces.
-    operator = yaml.safe_load(re.search(r"\{.*\}", recipe.modality.with_captioner)[0])
+    assert "`transitions` from the recipe of `nextscale init videos --captions`" in (
+        recipe.modality.with_captioner
+    )
+    model_path = init.create_recipe("videos", "data", "model.yaml", captions=True).path
+    section = yaml.safe_load(Path(model_path).read_text())["transitions"]
     # An offline recipe has no captioner. With the advised one, it matches the normal recipe.
     offline_path = init.create_recipe("videos", "data", "offline.yaml", offline=True).path
-    advised_recipe = nextscale.load_recipe(offline_path, {"transitions.operator": operator})
+    advised_recipe = nextscale.load_recipe(offline_path, {"transitions": section})
     assert advised_recipe.transitions == recipe.transitions
 
 
