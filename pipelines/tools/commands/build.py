@@ -212,7 +212,7 @@ def pack(
 
     result = run_confirmed(lambda yes: mix(recipe, overrides or (), ray, num_cpus, yes), yes)
     print_lines(result_lines(result))
-    print_next("packs inspect", result.table.name, "-w", result.workspace)
+    print_next("report", recipe, overrides=overrides)
     return 0
 
 

@@ -88,8 +88,10 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
         extras |= _training_extras(tree.get("train") or tree)
     if name == "init":
         extras |= _init_extras(values["media"], is_offline=values["offline"])
-    if name == "report" and any(values[option] for option in ("codes", "id", "images")):
-        extras.add("tokenize")
+    if name == "report":
+        shows_codes = any(values[option] for option in ("codes", "id", "images"))
+        if shows_codes or tree.get("kind") == "mixture":
+            extras.add("tokenize")
     if values.get("compare"):
         extras.add("lab")
     if values.get("decoder"):

@@ -2,12 +2,14 @@
 
 import pkgutil
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.global_settings import without_garbage_collection
 from nextscale.infra.standard_streams import has_lost_reader
+from nextscale.pipelines.recipes.kinds import check_kind, find_recipe
 from nextscale.pipelines.tools.commands.options import (
     TOKENIZER_HELP,
     Overrides,
@@ -105,8 +107,13 @@ def report(
     """Write an HTML page with funnel, thresholds and reconstructions.
 
     The funnel shows how many samples each rule rejects. All options that are listed after --codes
-    imply --codes.
+    imply --codes. For a mixture, the page shows its shares, and one pack with its documents.
     """
+    shows_codes = codes or id or images is not None or seed or noise_variant or decoder
+    if not (shows_codes or compare) and check_kind(recipe, "dataset", "mixture") == "mixture":
+        _print_page(_report_mixture(recipe, overrides or (), output))
+        return
+
     dataset = load(recipe, overrides)
     num_images = 12 if images is None else images
     if compare:
@@ -119,7 +126,7 @@ def report(
         page = check_options(dataset, num_images, output)
         compare_tokenizers = pkgutil.resolve_name(COMPARE_TOKENIZERS)
         print_lines(compare_tokenizers(dataset, others, id or (), num_images, seed, page))
-    elif codes or id or images is not None or seed or noise_variant or decoder:
+    elif shows_codes:
         from nextscale.pipelines.tools.reports.inspect.codes import inspect_codes
 
         print_lines(
@@ -128,11 +135,24 @@ def report(
     else:
         from nextscale.pipelines.tools.reports.report import write_report
 
-        page = write_report(dataset, output, exact)
-        print(page)
-        if "://" in page:
-            print("To open it, download it, or write a local file with -o", file=sys.stderr)
+        _print_page(write_report(dataset, output, exact))
         print_next("explore", recipe, overrides=overrides)
+
+
+def _report_mixture(name: str, overrides: Sequence[str], output: str | None) -> str:
+    """Write the report of a mixture, and return its path."""
+    from nextscale.infra import config
+    from nextscale.pipelines.recipes.mixture import Mixture
+    from nextscale.pipelines.tools.reports.inspect.pack import write_mixture_report
+
+    mixture = config.load(Mixture, find_recipe(name, "mixture"), overrides)
+    return write_mixture_report(mixture, output)
+
+
+def _print_page(path: str) -> None:
+    print(path)
+    if "://" in path:
+        print("To open it, download it, or write a local file with -o", file=sys.stderr)
 
 
 def explore(

@@ -51,6 +51,7 @@ from nextscale.pipelines.tools.reports import coverage, sections
 from nextscale.pipelines.tools.reports.aligned_edits import alignment_section
 from nextscale.pipelines.tools.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
 from nextscale.pipelines.tools.reports.filmstrip import write_filmstrip
+from nextscale.pipelines.tools.reports.interleaved import show_documents
 from nextscale.pipelines.tools.reports.job_graph import stored_nodes
 from nextscale.pipelines.tools.reports.sections import RuleSection, Show, TokenSection
 from nextscale.pipelines.tools.reports.training_losses import training_sections
@@ -184,13 +185,19 @@ def _sections(
         tokens = [_with_exact_token_counts(storage, section, dict(steps)) for section in tokens]
 
     rewritten = []
+    origins = None
     if captions and captions.parts:
+        origins = sections.caption_origins(con, subset, dataset)
         rewritten = sections.rewritten_captions(examples, dataset, show, REWRITTEN_CAPTIONS)
 
     crops = None
     if documents:
         max_parts = 0 if subset.is_exact else MAX_CROP_PARTS  # 0 reads all parts.
         crops = sections.crop_section(storage, documents, partial(_show_any, recipe), max_parts)
+
+    interleaved = []
+    if documents and footage:  # Only clips have footage.
+        interleaved = show_documents(storage, documents, partial(_show_any, recipe))
 
     return {
         "dataset": dataset,
@@ -214,11 +221,13 @@ def _sections(
         "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
         "topics": funnel.topics(con, decided),
         "captions": sections.caption_section(con, subset.storage, captions) if captions else None,
+        "origins": origins,
         "rewritten": rewritten,
+        "interleaved": interleaved,
         **_reconstructions(recipe),
         "tokens": tokens,
         "packs": _pack_sections(storage, dataset),
-        "mixes": sections.mix_sections(storage, dataset),
+        "mixes": sections.mix_sections(storage, funnel.packs_of(storage, dataset)),
         "job": stored_nodes(recipe),
     }
 

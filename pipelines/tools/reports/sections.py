@@ -1,6 +1,6 @@
 """The sections of the report on rules, crops, captions, tokens and packs."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -15,8 +15,9 @@ from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.thresholds import Side, Threshold, thresholds
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
-from nextscale.pipelines.summary.funnel import packs_of
+from nextscale.pipelines.summary.funnel import is_kept
 from nextscale.pipelines.summary.mix import TASK_BY_TOPIC, Share, load_mix
+from nextscale.pipelines.summary.subset import Subset
 from nextscale.pipelines.tools.pages.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.tools.reports.contact_sheets import (
     PICK_ORDER,
@@ -87,6 +88,15 @@ class CaptionSection(NamedTuple):
     lengths: BarChart | None
 
 
+class CaptionOrigins(NamedTuple):
+    """The formatted numbers of kept samples, by the origin of their caption."""
+
+    total: str  # The samples that have a caption.
+    given: str  # The caption is from the source or from an override.
+    rewritten: str  # A model has written the caption.
+    missing: str
+
+
 class RewrittenCaption(NamedTuple):
     """A sample with its caption before and after recaptioning."""
 
@@ -128,10 +138,10 @@ class MixSection(NamedTuple):
     by_topic: dict[str, dict[str, Share]]  # The share of each task, by topic and task.
 
 
-def mix_sections(storage: Storage, dataset: str) -> list[MixSection]:
-    """Return a section for each table of training packs that contains a dataset."""
+def mix_sections(storage: Storage, packs: Iterable[TableRecord]) -> list[MixSection]:
+    """Return a section for each of these tables that contains training packs."""
     mixes = []
-    for record in packs_of(storage, dataset):
+    for record in packs:
         shares = []
         by_topic: dict[str, dict[str, Share]] = {}
         for share in load_mix(storage, record.table):
@@ -294,6 +304,21 @@ def caption_section(
     texts = f"SELECT length(text) AS characters FROM {table_scan} WHERE text IS NOT NULL"
     lengths = histogram_chart(con, texts, "characters")
     return CaptionSection(engines, styles, checks, failures, lengths)
+
+
+def caption_origins(con: duckdb.DuckDBPyConnection, subset: Subset, dataset: str) -> CaptionOrigins:
+    """Count the given, rewritten and missing captions of a dataset's kept samples."""
+    [(num_given, num_rewritten, num_missing)] = con.execute(
+        "SELECT count(*) FILTER (has_text AND is_given), "
+        "count(*) FILTER (has_text AND NOT is_given), count(*) FILTER (NOT has_text) FROM ("
+        "  SELECT coalesce(text, '') <> '' AS has_text, engine IN ('given', 'override') AS is_given"
+        "  FROM captions WHERE dataset = $dataset AND sample_id IN (SELECT sample_id FROM decisions"
+        f"  WHERE dataset = $dataset AND {is_kept(subset.storage, dataset)})"
+        ")",
+        {"dataset": dataset},
+    ).fetchall()
+    counts = (num_given + num_rewritten, num_given, num_rewritten, num_missing)
+    return CaptionOrigins(*(subset.format(subset.estimate(count)) for count in counts))
 
 
 def rewritten_captions(

@@ -20,13 +20,16 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
-from nextscale.packing.packs import Packs, open_packs, read_pack
+from nextscale.packing.packs import Pack, Packs, open_packs, read_pack
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.stages.pack.pack_tokenizer import calibrated_tokenizer
 from nextscale.pipelines.stages.pack.purge_packs import coefficients_of
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports.contact_sheets import image_uri, shrink
 from nextscale.pipelines.tools.reports.inspect import pack_drawing
+from nextscale.pipelines.tools.reports.sections import mix_sections
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.protocol import (
     Network,
@@ -41,6 +44,8 @@ T = TypeVar("T")
 SIDE = 360  # Longer side of an image, in pixels.
 TEXT_CHARACTERS = 4_000
 MAX_IMAGES = 200  # Browsers become slow with more images.
+REPORT_IMAGES = 3  # A CPU needs seconds to decode an image, so a report shows few.
+REPORT_CANDIDATES = 16  # A report chooses its pack among this many.
 
 
 class ShownSegment(NamedTuple):
@@ -100,26 +105,76 @@ def inspect_pack(
     """
     storage = Storage(workspace)
     name = Tables.PACKS.name_in(name)
-    table = Tables.PACKS.of(name)
     output = storage.path(f"inspect-{name}-{number}.html") if output is None else output
+    record = _load_packs_record(storage, name)
+    html.check_page(output)
+
+    values = _describe_pack(storage, record, number, MAX_IMAGES, tokenizer, vocabulary)
+    path = html.write_page(output, html.render(TEMPLATES, "inspect_pack.html", **values))
+    lines = [f"note: {note}" for note in values["notes"]]
+    return [*lines, f"page      {path}"]
+
+
+def write_mixture_report(mixture: Mixture, path: str | None = None) -> str:
+    """Write a page with a mixture's shares and with one of its packs, and return its path.
+
+    Of the first packs, it shows the one with the most sources. The default ``path`` is
+    report-<name>.html in the workspace.
+
+    Raises:
+        ConfigError: If the packs are missing or damaged, or the page cannot be written.
+    """
+    storage = mixture.storage
+    path = path or storage.path(f"report-{mixture.name}.html")
+    advice = "run `nextscale pack` with this mixture first"
+    record = load_existing(storage, Tables.PACKS.of(mixture.name), advice)
+    html.check_page(path)
+
+    def count_sources(number: int) -> int:
+        _, pack = _read_pack(storage, record.table, number)
+        return len({document.source for document in pack.documents})
+
+    number = max(range(min(record.num_rows, REPORT_CANDIDATES)), key=count_sources, default=0)
+    values = _describe_pack(storage, record, number, REPORT_IMAGES)
+    values |= {"mixture": mixture.name, "mixes": mix_sections(storage, [record])}
+    return html.write_page(path, html.render(TEMPLATES, "report_mixture.html", **values))
+
+
+def _load_packs_record(storage: Storage, name: str) -> TableRecord:
+    """Return the record of ``packs/<name>``. Raises ConfigError if it does not exist."""
+    table = Tables.PACKS.of(name)
     record = records.load_record(storage, table)
     if record is None:
         raise ConfigError(
             f"{storage.path(table)} does not exist: name your recipe, or one of the packs "
             f"{', '.join(storage.names('packs')) or '(the workspace has none)'}"
         )
-    html.check_page(output)
+    return record
 
+
+def _read_pack(storage: Storage, table: str, number: int) -> tuple[Packs, Pack]:
+    """Return a table's packs and one of them. Raises ConfigError if it is missing or damaged."""
     try:
         packs = open_packs(storage.path(table))
         if not 0 <= number < packs.num_packs:
             raise ConfigError(f"{table} has no pack {number}: use 0 to {packs.num_packs - 1}")
-        pack = read_pack(packs, number)
+        return packs, read_pack(packs, number)
     except PackError as error:
         raise ConfigError(f"{table}: {error}: run `nextscale packs verify`") from None
 
+
+def _describe_pack(
+    storage: Storage,
+    record: TableRecord,
+    number: int,
+    max_images: int,
+    tokenizer: str | None = None,
+    vocabulary: str | None = None,
+) -> dict[str, Any]:
+    """Return the variables of inspect_pack.html, with at most ``max_images`` decoded images."""
+    packs, pack = _read_pack(storage, record.table, number)
     notes: list[str] = []
-    settings = _tokenize_settings(storage, table, record)
+    settings = _tokenize_settings(storage, record.table, record)
     image_tokenizer, text_tokenizer = _load_tokenizers(
         packs, settings, tokenizer, vocabulary, notes
     )
@@ -131,33 +186,28 @@ def inspect_pack(
         coefficients = coefficients_of(run)
 
     members = _describe_documents(
-        pack.documents, coefficients, image_tokenizer, text_tokenizer, notes
+        pack.documents, coefficients, image_tokenizer, text_tokenizer, max_images, notes
     )
     sequence = layout(pack.segments, packs.metadata.vocabulary)
     bars = pack_drawing.position_bars(sequence)
     if coefficients is not None:
         bars.append(pack_drawing.cost_bar(sequence.counts, coefficients))
 
-    page = html.render(
-        TEMPLATES,
-        "inspect_pack.html",
-        table=table,
-        workspace=storage.path(),
-        number=number,
-        num_packs=packs.num_packs,
-        metadata=packs.metadata,
-        index=packs.describe(number),
-        visible=sequence.counts.num_pairs / sequence.num_tokens**2,
-        notes=notes,
-        bars=bars,
-        mask=pack_drawing.reduce_mask(sequence),
-        figure=pack_drawing.mask_figure(sequence),
-        members=members,
-        mean_cost=packs.total("cost") / packs.num_packs,
-    )
-    path = html.write_page(output, page)
-    lines = [f"note: {note}" for note in notes]
-    return [*lines, f"page      {path}"]
+    return {
+        "table": record.table,
+        "workspace": storage.path(),
+        "number": number,
+        "num_packs": packs.num_packs,
+        "metadata": packs.metadata,
+        "index": packs.describe(number),
+        "visible": sequence.counts.num_pairs / sequence.num_tokens**2,
+        "notes": notes,
+        "bars": bars,
+        "mask": pack_drawing.reduce_mask(sequence),
+        "figure": pack_drawing.mask_figure(sequence),
+        "members": members,
+        "mean_cost": packs.total("cost") / packs.num_packs,
+    }
 
 
 def _load_tokenizers(
@@ -267,12 +317,13 @@ def _describe_documents(
     coefficients: Coefficients | None,
     image_tokenizer: Network | None,
     text_tokenizer: TextTokenizer | None,
+    max_images: int,
     notes: list[str],
 ) -> list[Member]:
     """Decode a pack's documents for display, and compute each one's fraction of the pack's cost.
 
-    Without ``coefficients``, the fractions refer to tokens. Only the first `MAX_IMAGES` images are
-    decoded, and ``notes`` receives a message if there are more.
+    Without ``coefficients``, the fractions refer to tokens. Only the first ``max_images`` images
+    are decoded, and ``notes`` receives a message if there are more.
     """
     counts = [count(document.segments) for document in documents]
     if coefficients:
@@ -289,7 +340,7 @@ def _describe_documents(
                 parts.append(_decode_text(number, segment, text_tokenizer))
                 continue
             num_images += 1
-            is_shown = num_images <= MAX_IMAGES
+            is_shown = num_images <= max_images
             parts.append(_decode_image(number, segment, image_tokenizer if is_shown else None))
 
         member = Member(
@@ -303,8 +354,8 @@ def _describe_documents(
         )
         members.append(member)
 
-    if image_tokenizer is not None and num_images > MAX_IMAGES:
-        notes.append(f"the page shows the first {MAX_IMAGES} of {num_images:,} images")
+    if image_tokenizer is not None and num_images > max_images:
+        notes.append(f"the page shows the first {max_images} of {num_images:,} images")
     return members
 
 
