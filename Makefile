@@ -114,7 +114,7 @@ test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a t
 	-$(BIN)/python -m benchmarks.gpu_stages real
 	$(BIN)/python -m pytest -q -p tests.gpu_table tests/test_gpu.py
 
-demo: .venv/.curate  ## the paper's pipeline on real photographs and clips, from files to a trained model
+demo: .venv/.curate  ## the paper's pipeline on real photographs, clips and texts, from files to a trained model
 	@$(BIN)/python -m nextscale.examples.demo.first_look
 	@$(MAKE) --no-print-directory --silent .venv/.demo
 	@$(BIN)/python -m nextscale.examples.demo
@@ -155,5 +155,5 @@ peers: setup  ## compare the speed with other tools, which are installed first: 
 	$(BIN)/python -m benchmarks.peers $(ROWS)
 
 clean:  ## remove the demo's workspace and all caches, keep .venv
-	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-clips workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images workspace/paper .mypy_cache .ruff_cache .pytest_cache .hypothesis build
+	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-videos workspace/demo-texts workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images workspace/paper .mypy_cache .ruff_cache .pytest_cache .hypothesis build
 	find . -name __pycache__ -not -path './.venv/*' -prune -exec rm -rf {} +

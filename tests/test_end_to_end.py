@@ -13,10 +13,12 @@ from pathlib import Path
 
 import pytest
 
+import nextscale
 from nextscale.examples.demo import stages
-from nextscale.examples.demo.__main__ import OFFLINE, main
+from nextscale.examples.demo.__main__ import OFFLINE
 from nextscale.examples.demo.sources import USELESS_CAPTIONS, write_photographs
 from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.summary.funnel import funnel
@@ -34,7 +36,7 @@ def source(tmp_path_factory):
 
 def overrides(source, workspace):
     paths = [f"workspace={workspace}", f"sources.photographs.path={source}"]
-    return [*paths, *OFFLINE, "train.steps=3", "train.warmup_steps=1"]
+    return [*paths, *OFFLINE["images"], "train.steps=3", "train.warmup_steps=1"]
 
 
 @pytest.fixture(scope="module")
@@ -94,12 +96,12 @@ def test_the_summary_of_the_demo_agrees_with_the_funnel_and_its_pages_exist(reci
     resampling = stages.describe_resampling(recipe)
     assert resampling.result.startswith(f"{steps['kept']} images remain")
     codes = stages.describe_codes(recipe)
-    assert f" in {steps['documents']} documents" in codes.result
+    assert f" of {steps['documents']} images" in codes.result
 
     write_report(recipe)
-    for stage in (filtering, resampling, codes, stages.describe_packs(recipe)):
+    for stage in (filtering, resampling, codes):
         path, _, anchor = stage.page.partition("#")
-        assert (f'id="{anchor}"' if anchor else "<svg") in Path(path).read_text(), stage.name
+        assert f'id="{anchor}"' in Path(path).read_text(), stage.name
 
 
 def test_a_second_run_computes_nothing(recipe, capsys):
@@ -117,26 +119,38 @@ def test_a_second_run_computes_nothing(recipe, capsys):
 
 @pytest.mark.nightly
 @pytest.mark.usefixtures("siglip2", "sd_vae", "smolvlm")
-def test_the_demo_with_its_published_models_shows_every_stage(source, tmp_path, capsys):
-    paths = [f"workspace={tmp_path}/workspace", f"sources.photographs.path={source}"]
-    assert main([*paths, "train.steps=4"]) == 0
-    summary = capsys.readouterr().out
+def test_the_demo_with_its_published_models_shows_every_stage(tmp_path):
+    command = [sys.executable, "-m", "nextscale.examples.demo", "steps=4"]
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert process.returncode == 0, process.stderr
+    assert "it/s]" not in process.stderr  # Other libraries show no progress for cached files.
+    summary = process.stdout
     pages = re.findall(r"file://([^#\s]+)#?(\S*)", summary)
     assert len(pages) == 6
     for path, anchor in pages:
         assert not anchor or f'id="{anchor}"' in Path(path).read_text()
 
-    connection = catalog.connect(load_recipe("demo", paths).storage)
-    rewritten = "SELECT key FROM captions JOIN samples USING (sample_id) WHERE caption_model <> ''"
+    connection = catalog.connect(Storage(str(tmp_path / "workspace/demo")))
+    rewritten = (
+        "SELECT key FROM captions JOIN samples USING (sample_id) "
+        "WHERE dataset = 'demo' AND caption_model <> ''"
+    )
     assert {key for (key,) in connection.sql(rewritten).fetchall()} == USELESS_CAPTIONS.keys()
     cropped = connection.sql("SELECT key FROM results WHERE reason = 'crop'").fetchall()
     assert cropped == [("brushes_crop.jpg",)]
+
+    # The packs contain all three components, and every clip starts with a text.
+    packs = nextscale.open_packs(str(tmp_path / "workspace/demo/packs/demo-mixture"))
+    documents = [document for number in range(len(packs)) for document in packs[number].documents]
+    assert len({document.source for document in documents}) == 3
+    first_kinds = "SELECT DISTINCT segments[1].kind FROM documents WHERE dataset = 'demo-clips'"
+    assert connection.sql(f"{first_kinds} AND error IS NULL").fetchall() == [("text",)]
 
 
 @pytest.mark.nightly
 def test_the_demo_falls_back_to_the_bundled_models_without_the_hub(tmp_path):
     variables = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "empty")}
-    command = [sys.executable, "-m", "nextscale.examples.demo", "train.steps=4"]
+    command = [sys.executable, "-m", "nextscale.examples.demo", "steps=4"]
     output = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)
     assert "the demo uses the small bundled models" in output
     assert "all images keep their captions" in output

@@ -1,31 +1,49 @@
-"""``make demo``: the paper's pipeline on photographs and clips, and what each stage did.
+"""``make demo``: the paper's pipeline on photographs, clips and texts, and what each stage did.
 
-python -m nextscale.examples.demo [key=value ...]
+    python -m nextscale.examples.demo [key=value ...]
+
+It does the same as `nextscale pack demo_mixture` and `nextscale train demo_train`, whose settings
+the arguments change.
 """
 
 import sys
 from collections.abc import Sequence
 
-from nextscale.examples.demo.sources import write_clips, write_photographs
-from nextscale.examples.demo.stages import Stage, describe_stages
-from nextscale.examples.demo.update import finish_training, run_and_report
+from nextscale.examples.demo.sources import write_clips, write_photographs, write_texts
+from nextscale.examples.demo.stages import Stage, describe_stages, write_reports
+from nextscale.infra import config
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.networks.hub import HubOfflineError
+from nextscale.infra.sql import catalog
+from nextscale.pipelines.mixtures import mix
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import run
+from nextscale.pipelines.stages.train.train import train_decoder
 from nextscale.pipelines.tools.commands.cli import show_messages
 
+MIXTURE = "demo_mixture"
+RECIPES = {"images": "demo", "clips": "demo_clips", "texts": "demo_texts"}  # By their component.
 # These changes replace all published models by bundled ones, and keep the given captions.
-OFFLINE = (
-    "encoder=null",
-    "scores.models.operators=[aesthetics, topics]",
-    "duplicates.cropped=null",
-    "decide.rules.crop.keep='true'",
-    "captions={operator: {engine: given}}",
-    "tokenizer=nextscale",
-)
+OFFLINE = {
+    "images": (
+        "encoder=null",
+        "scores.models.operators=[aesthetics, topics]",
+        "duplicates.cropped=null",
+        "decide.rules.crop.keep='true'",
+        "captions={operator: {engine: given}}",
+        "tokenizer=nextscale",
+    ),
+    "clips": (
+        "transitions={operator: {engine: given, between_frames: false}}",
+        "tokenizer=nextscale",
+    ),
+    "texts": (),
+}
 QUERIES = (
-    "SELECT topic, status, count(*) FROM outcomes GROUP BY ALL ORDER BY ALL",
+    "SELECT dataset, status, reason, count(*) FROM outcomes GROUP BY ALL ORDER BY ALL",
     "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
     "SELECT reason, failed_message FROM results WHERE status = 'failed'",
 )
@@ -37,10 +55,13 @@ NEXT_STEPS = """next
 def main(overrides: Sequence[str]) -> int:
     show_messages()
     try:
-        images = pack_photographs(overrides)
-        finish_training(images)
-        clips = curate_clips(images)
-        stages = list(describe_stages(images, clips))
+        mixture = config.load(Mixture, recipe_path(MIXTURE))
+        previous_tables = catalog.records(mixture.storage)
+        images, clips, _ = pack_mixture()
+        has_changed = catalog.records(mixture.storage) != previous_tables
+        training = train_decoder("demo_train", overrides)
+        write_reports(images, clips, mixture, has_changed=has_changed)
+        stages = list(describe_stages(images, clips, mixture, training))
     except NextscaleError as error:
         print(f"demo: {error}", file=sys.stderr)
         return 2
@@ -49,27 +70,33 @@ def main(overrides: Sequence[str]) -> int:
     return 0
 
 
-def pack_photographs(overrides: Sequence[str]) -> Recipe:
-    """Pack the demo's photographs, and return their recipe."""
-    recipe = load_recipe("demo", overrides)
-    write_photographs(recipe.sources[0].storage.root)
+def pack_mixture() -> list[Recipe]:
+    """Write the demo's sources, pack their mixture, and return the recipes of its components."""
+    recipes = [load_recipe(name) for name in RECIPES.values()]
+    for write, recipe in zip((write_photographs, write_clips, write_texts), recipes, strict=True):
+        write(recipe.sources[0].storage.root)
     try:
-        run_and_report(recipe, until="pack")
+        mix(MIXTURE)
     except HubOfflineError:
         print("Hugging Face is not reachable: the demo uses the small bundled models instead")
-        recipe = load_recipe("demo", [*overrides, *OFFLINE])
-        run_and_report(recipe, until="pack")
-    return recipe
+        return pack_offline()
+    return recipes
 
 
-def curate_clips(images: Recipe) -> Recipe:
-    """Select the frames of the demo's clips in their own workspace, and return their recipe."""
-    path = f"{images.sources[0].storage.root}-clips"
-    write_clips(path)
-    overrides = [f"workspace={images.workspace}-clips", f"sources.clips.path={path}"]
-    recipe = load_recipe("demo_clips", overrides)
-    run_and_report(recipe, until="curate")
-    return recipe
+def pack_offline() -> list[Recipe]:
+    """Tokenize the datasets with the bundled models, mix their tokens, and return their recipes."""
+    recipes = []
+    changes = []
+    for component, name in RECIPES.items():
+        recipe = load_recipe(name, OFFLINE[component])
+        run(recipe, "tokenize")
+        recipes.append(recipe)
+        changes += [
+            f"components.{component}.recipe=null",
+            f"components.{component}.tokens={recipe.tokens_name}",
+        ]
+    mix(MIXTURE, changes)
+    return recipes
 
 
 def print_results(stages: Sequence[Stage]) -> None:

@@ -7,11 +7,12 @@ import sys
 from collections.abc import Sequence
 
 from nextscale.examples.demo.sources import write_photographs
-from nextscale.examples.demo.update import run_and_report
 from nextscale.infra.errors import NextscaleError
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import run
 from nextscale.pipelines.summary.funnel import funnel, funnel_lines
 from nextscale.pipelines.tools.commands.cli import show_messages
+from nextscale.pipelines.tools.reports.report import write_report
 
 
 def main(overrides: Sequence[str]) -> int:
@@ -19,7 +20,8 @@ def main(overrides: Sequence[str]) -> int:
     try:
         recipe = load_recipe("demo_first_look", overrides)
         write_photographs(recipe.sources[0].storage.root)
-        page = run_and_report(recipe, until="curate")
+        run(recipe, "curate")
+        page = write_report(recipe)
     except NextscaleError as error:
         print(f"demo: {error}", file=sys.stderr)
         return 2

@@ -11,7 +11,6 @@ import itertools
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from pydoc_data.topics import topics
 from typing import Any
 
 from PIL import Image, ImageDraw, ImageEnhance, ImageOps
@@ -24,6 +23,7 @@ from nextscale.examples.demo.photographs import (
     original_and_crops,
     read_photographs,
 )
+from nextscale.examples.demo.sources import reference_sections
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
 from nextscale.infra.schema import digest
@@ -61,7 +61,7 @@ def write_paper_sources(folder: Path, every: int) -> None:
         "web-pages": _pages(colourful[::every]),
         "synthetic-edits": _edits(colourful[:: 6 * every]),
         "koala": _clips(),
-        "texts": [_lines({"text": text} for _, texts in _sections() for text in texts)],
+        "texts": [_lines({"text": text} for _, texts in reference_sections() for text in texts)],
         "chats": [_lines(_chats())],
     }
     for name, source in sources.items():
@@ -173,15 +173,7 @@ def _clips() -> Iterator[DemoFile]:
     yield DemoFile("clips.csv", table.getvalue().encode())
 
 
-def _sections() -> Iterator[tuple[str, list[str]]]:
-    """Yield the title of each section of the language reference, and its paragraphs of prose."""
-    for text in topics.values():
-        title, *paragraphs = text.split("\n\n")
-        prose = (p.split() for p in paragraphs if not p.startswith(" "))
-        yield title.partition("\n")[0], [" ".join(w) for w in prose if 50 <= len(w) <= 120]
-
-
 def _chats() -> Iterator[dict[str, str]]:
-    for title, paragraphs in _sections():
+    for title, paragraphs in reference_sections():
         if paragraphs:
             yield {"prompt": f"Explain this part of Python: {title}", "response": paragraphs[0]}

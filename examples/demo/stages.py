@@ -1,5 +1,6 @@
 """What each stage of the paper's pipeline did in the demo, and the page that shows it."""
 
+import logging
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -7,12 +8,16 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.train.train import train_config
-from nextscale.pipelines.tools.reports.simulate.scenario import Scenario
-from nextscale.pipelines.tools.reports.simulate.simulate import simulate_packing
+from nextscale.pipelines.tools.reports.inspect.pack import write_mixture_report
+from nextscale.pipelines.tools.reports.report import write_report
 
-RANKS = 4
+logger = logging.getLogger(__name__)
+
+IMAGES_REPORT = "report.html"
+CLIPS_REPORT = "report-clips.html"
+MIXTURE_REPORT = "report-mixture.html"
 
 
 class Stage(NamedTuple):
@@ -23,87 +28,111 @@ class Stage(NamedTuple):
     page: str = ""  # The path of a page, possibly with the anchor of a section.
 
 
-def describe_stages(images: Recipe, clips: Recipe) -> Iterator[Stage]:
-    """Yield the stages in the paper's order."""
+def write_reports(images: Recipe, clips: Recipe, mixture: Mixture, *, has_changed: bool) -> None:
+    """Write the demo's pages. They decode codes, so they stay unless a table ``has_changed``."""
+    storage = mixture.storage
+    if storage.exists(MIXTURE_REPORT) and not has_changed:
+        return
+    logger.info("writing the reports")
+    write_report(images, storage.path(IMAGES_REPORT))
+    write_report(clips, storage.path(CLIPS_REPORT))
+    write_mixture_report(mixture, storage.path(MIXTURE_REPORT))
+
+
+def describe_stages(
+    images: Recipe, clips: Recipe, mixture: Mixture, training: str
+) -> Iterator[Stage]:
+    """Yield the stages in the paper's order. ``training`` is the folder of the trainer's run."""
     yield describe_filtering(images)
     yield describe_resampling(images)
     yield describe_frames(clips)
     yield describe_captions(images)
     yield describe_codes(images)
-    yield describe_packs(images)
-    yield describe_training(images)
+    yield describe_packs(mixture)
+    yield describe_training(training)
 
 
 def describe_filtering(recipe: Recipe) -> Stage:
     seen, passed, failed = _query(
         recipe,
         "SELECT count(*), count(*) FILTER (status = 'kept' OR reason LIKE 'balance:%'), "
-        "count(*) FILTER (status = 'failed') FROM results",
+        "count(*) FILTER (status = 'failed') FROM results WHERE dataset = $dataset",
     )
     result = f"{passed} of {seen} images pass the rules, and {failed} files are damaged"
-    return Stage("filtering", result, recipe.storage.path("report.html#funnel"))
+    return Stage("filtering", result, recipe.storage.path(f"{IMAGES_REPORT}#funnel"))
 
 
 def describe_resampling(recipe: Recipe) -> Stage:
     topic, before, after, total = _query(
         recipe,
         "SELECT topic, count(*) AS before, count(*) FILTER (status = 'kept') AS after, "
-        "sum(after) OVER () FROM results WHERE status = 'kept' OR reason LIKE 'balance:%' "
+        "sum(after) OVER () FROM results "
+        "WHERE dataset = $dataset AND (status = 'kept' OR reason LIKE 'balance:%') "
         "GROUP BY topic ORDER BY before DESC, topic LIMIT 1",
     )
     result = f"{total} images remain: the largest topic, {topic}, goes from {before} to {after}"
-    return Stage("topic resampling", result, recipe.storage.path("report.html#topics"))
+    return Stage("topic resampling", result, recipe.storage.path(f"{IMAGES_REPORT}#topics"))
 
 
 def describe_frames(recipe: Recipe) -> Stage:
     clips, candidates, kept = _query(
-        recipe, "SELECT count(DISTINCT sample_id), count(*), count(*) FILTER (kept) FROM candidates"
+        recipe,
+        "SELECT count(DISTINCT sample_id), count(*), count(*) FILTER (kept) "
+        "FROM candidates WHERE dataset = $dataset",
     )
     result = f"{kept} of {candidates} frames of {clips} clips are kept for their motion"
-    return Stage("frame selection", result, recipe.storage.path("report-filmstrip.html"))
+    return Stage("frame selection", result, recipe.storage.path(f"{CLIPS_REPORT}#documents"))
 
 
 def describe_captions(recipe: Recipe) -> Stage:
     count, model = _query(
-        recipe, "SELECT count(caption_model), max(caption_model) FROM captions WHERE error IS NULL"
+        recipe,
+        "SELECT count(caption_model), max(caption_model) FROM captions "
+        "WHERE dataset = $dataset AND error IS NULL",
     )
     if not count:
         return Stage("recaptioning", "all images keep their captions")
     result = f"{model} rewrites {count} captions that do not describe their image"
-    return Stage("recaptioning", result, recipe.storage.path("report.html#recaptioning"))
+    return Stage("recaptioning", result, recipe.storage.path(f"{IMAGES_REPORT}#recaptioning"))
 
 
 def describe_codes(recipe: Recipe) -> Stage:
     documents, tokens = _query(
-        recipe, "SELECT count(*), sum(num_tokens) FROM tokens WHERE error IS NULL"
+        recipe,
+        "SELECT count(*), sum(num_tokens) FROM tokens WHERE dataset = $dataset AND error IS NULL",
     )
-    result = f"{tokens:,} tokens in {documents} documents, with self-correction targets"
-    return Stage("multi-scale codes", result, recipe.storage.path("report.html#reconstructions"))
+    result = f"{tokens:,} tokens of {documents} images, with self-correction targets"
+    return Stage(
+        "multi-scale codes", result, recipe.storage.path(f"{IMAGES_REPORT}#reconstructions")
+    )
 
 
-def describe_packs(recipe: Recipe) -> Stage:
-    """Also write the page that draws the load of ranks with and without balancing."""
-    scenario = Scenario(ranks=(RANKS,), token_cap_ratios=())
-    _, page = simulate_packing(recipe.tokens_name, recipe.storage.root, scenario)
-    packs = load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
+def describe_packs(mixture: Mixture) -> Stage:
+    packs = load_existing(mixture.storage, Tables.PACKS.of(mixture.name))
+    shares = ", ".join(
+        f"{component['share']:.0%} {component['name']}"
+        for component in packs.metadata["components"]
+    )
     imbalance = packs.metadata["imbalance"]
-    result = f"{packs.num_rows} packs, whose highest cost is {imbalance:.2f} times the mean"
-    return Stage("balanced packing", result, page)
+    result = f"{packs.num_rows} packs of {shares}, at most {imbalance:.2f} times the mean cost"
+    return Stage("balanced packing", result, mixture.storage.path(MIXTURE_REPORT))
 
 
-def describe_training(recipe: Recipe) -> Stage:
-    packs = load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
-    config = train_config(recipe, packs)
-    assert config is not None
-    steps = read_log(f"{config.output}/{LOG}")
+def describe_training(folder: str) -> Stage:
+    steps = read_log(f"{folder}/{LOG}")
     first = steps[0]
     last = steps[-1]
     progress = f"{last['step']} steps, {last['tokens_per_s']:,.0f} tokens/s"
-    return Stage("training", f"{progress}, loss {first['loss']:.3f} -> {last['loss']:.3f}")
+    # The total loss would mostly show how much text a step has.
+    losses = (
+        f"{kind} loss {first[f'{kind}_loss']:.2f} -> {last[f'{kind}_loss']:.2f}"
+        for kind in ("vision", "text")
+    )
+    return Stage("training", ", ".join([progress, *losses]))
 
 
 def _query(recipe: Recipe, query: str) -> tuple[Any, ...]:
-    """Return the only row of a query over a recipe's workspace."""
+    """Return the only row of a query over a recipe's workspace, which may use ``$dataset``."""
     with catalog.connect(recipe.storage, query=query) as connection:
-        [row] = connection.sql(query).fetchall()
+        [row] = connection.execute(query, {"dataset": recipe.dataset}).fetchall()
     return row

@@ -1,5 +1,6 @@
 # The demo: the paper's pipeline on real photographs, from files to trained steps.
-#   make demo        or        nextscale run demo
+#   nextscale run demo
+# `make demo` instead mixes its documents with clips and texts: see demo_mixture.yaml.
 
 dataset: demo
 workspace: workspace/demo

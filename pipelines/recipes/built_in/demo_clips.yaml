@@ -1,14 +1,14 @@
-# The demo's filmed clips. `make demo` selects their frames.
-#   make demo        then: nextscale pack demo_clips
+# The demo's filmed clips, which become interleaved documents of demo_mixture.yaml.
+#   make demo        then: nextscale report demo_clips
 
 media: video
 dataset: demo-clips
-workspace: workspace/demo-clips
+workspace: workspace/demo
 
 sources:
   - name: clips
     kind: folder             # Captions are in sidecar files: a.mp4 and a.json.
-    path: workspace/demo-photos-clips
+    path: workspace/demo-videos
 
 clips: {shots: {}}           # Divides each video at its cuts.
 scores: [{name: heuristics, operators: [clarity, motion]}]
@@ -20,7 +20,18 @@ decide:
     - {name: still, keep: "motion > 4"}             # Motion is in pixels/s at a short side of 256.
 
 frames: {}                   # A frame is considered every 2 s, and kept depending on its motion.
+transitions:
+  operator:                  # The model captions the clips that have no caption of their own.
+    engine: transformers
+    model: HuggingFaceTB/SmolVLM-256M-Instruct
+    caption_prompt: caption_clip.txt
+    caption_frames: 1
+    max_tokens: 40
+    caption_encoder: {model: google/siglip2-base-patch16-224}
+    between_frames: false    # Only a large model can describe what happens between two frames.
+  rules: [{name: bad_text, keep: "len(checks) = 0"}]
+
 documents: {level: 256}
 tokenizer: {use: latent}
-tokenize: {}
+tokenize: {operator: {rate: 0.6}}
 pack: {packing: {tokens_per_pack: 8192}}
