@@ -1,7 +1,7 @@
 """A newcomer's trial: the README's commands take img2dataset's tars on S3 to a trained step.
 
-The store is SeaweedFS, the captioner is llama.cpp's server, and the workers are on a Ray cluster.
-No line of the recipe is edited.
+The store is SeaweedFS, the captioner is llama.cpp's server, and a second shard is processed on a
+Ray cluster of two nodes. No line of the recipe is edited.
 """
 
 import io
@@ -12,6 +12,8 @@ import signal
 import subprocess
 import sys
 import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pyarrow as pa
@@ -32,72 +34,77 @@ SHARDS = (("astronaut", "chelsea", "china", "gravel"), ("coffee", "flower", "roc
 SHORT_SIDE = 384
 
 
-def write_shards(bucket: Storage) -> None:
-    """Write the three files that img2dataset leaves for each shard. One image is in both shards."""
+def write_shard(bucket: Storage, shard: int) -> None:
+    """Write the three files that img2dataset leaves for a shard. One image is in both shards."""
     photographs = {photograph.stem: photograph for photograph in read_photographs()}
-    for shard, stems in enumerate(SHARDS):
-        rows = []
-        buffer = io.BytesIO()
-        with tarfile.open(fileobj=buffer, mode="w") as tar:
-            for number, stem in enumerate(stems):
-                image = Image.open(io.BytesIO(photographs[stem].read())).convert("RGB")
-                scale = SHORT_SIDE / min(image.size)
-                image = image.resize((round(image.width * scale), round(image.height * scale)))
-                jpeg = io.BytesIO()
-                image.save(jpeg, "JPEG", quality=95)
+    rows = []
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for number, stem in enumerate(SHARDS[shard]):
+            image = Image.open(io.BytesIO(photographs[stem].read())).convert("RGB")
+            scale = SHORT_SIDE / min(image.size)
+            image = image.resize((round(image.width * scale), round(image.height * scale)))
+            jpeg = io.BytesIO()
+            image.save(jpeg, "JPEG", quality=95)
 
-                key = f"{shard:05d}{number:04d}"
-                row = {"key": key, "url": f"https://example.org/{key}.jpg", "status": "success"}
-                row |= {"caption": f"{stem} photo", "width": image.width, "height": image.height}
-                rows.append(row)
-                members = {
-                    "jpg": jpeg.getvalue(),
-                    "json": json.dumps(row).encode(),
-                    "txt": row["caption"].encode(),
-                }
-                for suffix, data in members.items():
-                    member = tarfile.TarInfo(f"{key}.{suffix}")
-                    member.size = len(data)
-                    tar.addfile(member, io.BytesIO(data))
-        bucket.write(f"tars/{shard:05d}.tar", buffer.getvalue())
-        bucket.write_rows(f"tars/{shard:05d}.parquet", pa.Table.from_pylist(rows))
-        bucket.write_json(f"tars/{shard:05d}_stats.json", {"count": len(rows)})
+            key = f"{shard:05d}{number:04d}"
+            row = {"key": key, "url": f"https://example.org/{key}.jpg", "status": "success"}
+            row |= {"caption": f"{stem} photo", "width": image.width, "height": image.height}
+            rows.append(row)
+            members = {
+                "jpg": jpeg.getvalue(),
+                "json": json.dumps(row).encode(),
+                "txt": row["caption"].encode(),
+            }
+            for suffix, data in members.items():
+                member = tarfile.TarInfo(f"{key}.{suffix}")
+                member.size = len(data)
+                tar.addfile(member, io.BytesIO(data))
+    bucket.write(f"tars/{shard:05d}.tar", buffer.getvalue())
+    bucket.write_rows(f"tars/{shard:05d}.parquet", pa.Table.from_pylist(rows))
+    bucket.write_json(f"tars/{shard:05d}_stats.json", {"count": len(rows)})
+
+
+@contextmanager
+def ray_node(log: Path, *options: str) -> Iterator[None]:
+    command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--block", *options]
+    with (
+        log.open("w") as output,
+        subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True) as node,
+    ):
+        try:
+            wait_until(lambda: "Ray runtime started" in log.read_text())
+            yield
+        finally:
+            os.killpg(node.pid, signal.SIGTERM)
 
 
 @pytest.fixture
 def ray_address(store, tmp_path, monkeypatch):
-    """A cluster of one node, which was started with the store's keys."""
+    """A cluster with the store's keys. Its head has no CPUs, so the other node must do the work."""
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
     [port] = free_ports(1)
-    command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block"]
-    command += [
-        f"--port={port}",
-        "--num-cpus=2",
-        "--include-dashboard=false",
-        "--disable-usage-stats",
-    ]
-    log = tmp_path / "ray.txt"
+    address = f"127.0.0.1:{port}"
+    head = ("--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats")
     with (
-        log.open("w") as output,
-        subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True) as head,
+        ray_node(tmp_path / "head.txt", *head, "--num-cpus=0"),
+        ray_node(tmp_path / "worker.txt", f"--address={address}", "--num-cpus=2"),
     ):
-        try:
-            wait_until(lambda: "Ray runtime started" in log.read_text())
-            yield f"127.0.0.1:{port}"
-        finally:
-            os.killpg(head.pid, signal.SIGTERM)
+        yield address
 
 
 @pytest.mark.usefixtures("siglip2", "sd_vae")
 def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     bucket, ray_address, smolvlm, tmp_path
 ):
-    write_shards(bucket)
+    write_shard(bucket, 0)
     blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", README.read_text()))
     outputs = []
     with serve_llama_cpp(smolvlm) as server:
         # Only the addresses differ from the printed commands.
         for printed in re.findall(r"(?m)^nextscale (.*?)(?: +#.*)?$", blocks):
+            if "--ray auto" in printed:
+                write_shard(bucket, 1)
             line = printed.replace("s3://bucket", bucket.root)
             line = line.replace("http://localhost:8000/v1", server)
             command = Command(tmp_path, line.replace("--ray auto", f"--ray {ray_address}"))
@@ -105,7 +112,7 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
             outputs.append(command.log.read_text())
     _, first_run, second_run, status, *_ = outputs
     assert "The longest step was" in first_run
-    assert "The longest step was" not in second_run
+    assert "The longest step was" in second_run
     assert "packs/images-256" in status
     assert not (tmp_path / "workspace/images/samples").exists()
 
@@ -121,7 +128,7 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     assert len(copies) == 1
     assert "failed" not in {status for _, status, _ in results}
 
-    # One pack holds all kept images, for which the model has written longer captions.
+    # The packs hold all kept images, for which the model has written longer captions.
     kept = {sample_id: caption for sample_id, status, caption in results if status == "kept"}
     assert len(kept) >= 3
     assert {sample_id for (sample_id,) in trained} == kept.keys()
