@@ -94,6 +94,7 @@ def test_a_run_that_loses_the_head_of_its_cluster_fails_and_releases_its_leases(
     assert not workspace.find("leases")
 
 
+@pytest.mark.nightly
 def test_workers_download_a_gated_model_with_the_token_of_the_driver(
     tmp_path, bucket, workspace, hosts, curate
 ):

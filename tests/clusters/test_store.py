@@ -116,6 +116,7 @@ def test_faults_in_a_tenth_of_the_requests_do_not_change_the_tables(
         (".jpg", "ExpiredToken", "refuses the credentials"),
     ],
 )
+@pytest.mark.nightly
 def test_refusing_all_files_stops_the_run_instead_of_failing_its_rows(
     curate, proxy, workspace, suffix, code, problem
 ):

@@ -117,7 +117,7 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
     assert classes["four_pictures.mp4"].count("cut") == 3
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_reports_show_the_same_clips_when_they_read_a_subset(workspace: Path, clips: Path) -> None:
     # The helper forces reports to read a subset, and compares them with the exact reports.
     check_as_large(make_recipe(workspace, clips))

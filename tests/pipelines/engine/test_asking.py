@@ -26,6 +26,7 @@ from tests.answers import read_answers
 from tests.chat_server import answer_trial, chat_server, completion, width_of_image
 from tests.clusters.servers import wait_until
 from tests.simulated_server import SimulatedServer
+from tests.tiers import nightly_except
 
 WIDTH = 64  # Image number n is n pixels wider, which identifies it in a request.
 
@@ -116,9 +117,7 @@ def without_pauses():
 
 
 @pytest.mark.usefixtures("without_pauses")
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 20))]
-)
+@pytest.mark.parametrize("seed", [0, *nightly_except(range(1, 20), 1, 2, 3, 4)])
 def test_random_faults_give_the_tables_of_an_undisturbed_run(
     tmp_path, model, server, seed, monkeypatch
 ):
@@ -210,6 +209,7 @@ def test_unusable_answers_stop_the_run_and_are_requested_again(tmp_path, model, 
     assert model.answered.total() == 180
 
 
+@pytest.mark.nightly
 def test_texts_that_fit_no_image_stop_the_run_at_the_hundredth(tmp_path, model, server, siglip2):
     model.override = lambda number, request: (200, completion(f"A cat chases {number} mice."))
     recipe = write_recipe(tmp_path, server.url, 150, 50, {"encoder": {"model": siglip2}})

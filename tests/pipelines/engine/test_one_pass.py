@@ -389,6 +389,7 @@ def test_the_stages_on_ray_give_the_same_bytes():
     assert models["gpu_s"] >= cheap["device_s"] > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_a_row_that_crashes_a_later_score_group_fails_only_in_that_group():
     # The model ends its process at the image of width 85.

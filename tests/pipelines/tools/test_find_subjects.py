@@ -36,7 +36,7 @@ def write_pages(folder: Path, photos: Path) -> None:
             image.save(folder / page / f"{name}.png")
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_images_of_one_subject_become_documents_with_the_judges_instruction(
     photos: Path,
     tmp_path: Path,

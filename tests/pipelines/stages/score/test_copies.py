@@ -90,6 +90,7 @@ def test_originals_win_against_larger_but_worse_copies(run_starter):
     assert texts_of(run_starter()) == expected
 
 
+@pytest.mark.nightly
 def test_each_pose_of_a_subject_is_kept_once(run_starter, assets):
     # The numbers select four frames of a video, in which the rabbit has different poses.
     captions = {number: f"ohwx rabbit {number}" for number in (10, 35, 65, 125)}
@@ -104,6 +105,7 @@ def test_each_pose_of_a_subject_is_kept_once(run_starter, assets):
     assert sorted(texts) == sorted(captions.values())
 
 
+@pytest.mark.nightly
 def test_charts_and_colour_variants_are_not_copies(run_starter):
     for seed, colour in enumerate(("black", "#383838", "blue")):
         save(f"shirt_{seed}", draw_shirt(colour), "a shirt")

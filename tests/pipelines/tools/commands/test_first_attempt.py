@@ -173,6 +173,7 @@ def test_two_commands_turn_images_into_packs_with_the_steps_of_the_paper():
     assert re.search(rf"must be replaced\.</td>\s*<td[^>]*>{captions[101]}", page)
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("siglip2")
 def test_the_paper_recipe_for_videos_resamples_topics_and_writes_transitions():
     Path("videos").mkdir()

@@ -153,7 +153,7 @@ def test_all_variants_of_the_recipe_for_crawls_are_valid(options):
     assert not recipe.documents.allow_no_text
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_default_output_of_img2dataset_is_cleaned_and_recaptioned(siglip2, photos, curate_here):
     cup, cat, rocket = (
         Image.open(photos / name) for name in ("coffee.png", "chelsea.png", "rocket.jpg")

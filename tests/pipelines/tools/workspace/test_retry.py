@@ -322,7 +322,7 @@ def captioned_recipe(workspace: Path, photos: Path, url: str) -> ImageRecipe:
     )
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     tmp_path: Path, photos: Path, endpoint: Endpoint
