@@ -69,7 +69,9 @@ class Images(Modality):
     files_per_part = 4
     kinds = ("folder", "webdataset", *TABLE_KINDS)
     columns_line = "image_column: COLUMN"
-    with_captioner = "copy `captions` from the recipe of `nextscale init images --captions`"
+    with_captioner = (
+        "copy `captions.operator` from the recipe of `nextscale init images --captions`"
+    )
     without_captions = f"set `documents.allow_no_text` to true (task t2i), or {with_captioner}"
     suffixes = IMAGES
     signature = re.compile(

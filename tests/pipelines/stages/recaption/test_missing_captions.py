@@ -1,6 +1,5 @@
 """Folders in which some images have a caption, from `nextscale init` to packs and exports."""
 
-import re
 from pathlib import Path
 
 import numpy as np
@@ -74,7 +73,7 @@ def test_images_without_a_usable_caption_also_become_documents(curate_here):
     rows = nextscale.connect(recipe).sql(sql).fetchall()
     assert rows == [("given", GIVEN), ("none", None), ("none", None)]
     # The summary of the run reports the images without text.
-    assert loss_lines(recipe)[1].startswith("2 of 3 documents of images have no given or")
+    assert loss_lines(recipe)[1].startswith("2 of 3 documents of images have no text")
 
     # An export has empty captions for them.
     export = export_dataset(recipe, "parquet")
@@ -126,7 +125,7 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
         assert len(requests) == 3  # The other two answers are cached.
 
 
-def test_the_printed_fixes_work_with_rules_for_captions(curate_here):
+def test_the_printed_fixes_work_with_rules_for_captions(curate_here, monkeypatch):
     # The recipe is created while every image has a caption, so it requires text.
     save(GIVEN)
     starter()
@@ -142,9 +141,14 @@ def test_the_printed_fixes_work_with_rules_for_captions(curate_here):
         curate_here(recipe)
         assert len(texts_of(recipe)) == 3
 
-    # The message also contains the settings of a captioner, as YAML in braces.
-    operator = yaml.safe_load(re.search(r"\{.*\}", fix)[0])
-    assert starter({"captions.operator": operator}).captions.operator.keep_given
+    # The message also names a command whose recipe has a captioner.
+    assert "`captions.operator` from the recipe of `nextscale init images --captions`" in fix
+    monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
+    model_path = init.create_recipe("images", "data", "model.yaml", captions=True).path
+    operator = yaml.safe_load(Path(model_path).read_text())["captions"]["operator"]
+    advised = starter({"captions.operator": operator})
+    assert advised.captions.operator.asks_model
+    assert advised.captions.operator.keep_given
 
 
 def test_a_source_without_any_caption_needs_allow_no_text():
