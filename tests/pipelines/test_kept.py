@@ -48,7 +48,7 @@ def test_all_commands_agree_on_the_kept_samples_of_a_partly_captioned_folder(
     assert loss_lines(recipe)[0].startswith("d: 2 of 10 samples kept")
     assert ["kept", "2", "20.0%"] in [line.split() for line in stats_lines(recipe)]
     page = Path(write_report(recipe)).read_text()
-    assert re.findall(r'<b>(\d+)</b><span class="[^"]*">samples are kept', page) == ["2"]
+    assert re.findall(r"of (\d+) kept samples</span>", page) == ["2"]
 
     # SQL and the explorer find these two samples.
     sql = "SELECT key, location, caption FROM results WHERE status = 'kept' AND clarity > 0"
