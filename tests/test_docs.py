@@ -78,7 +78,7 @@ def folder(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("examples")
     shutil.copytree(photos, folder / "my/photos")
     (folder / "photo.jpg").write_bytes((photos / "rocket.jpg").read_bytes())
-    storage = Storage(str(folder / "workspace/demo/packs/demo-256"))
+    storage = Storage(str(folder / "workspace/demo/packs/demo-mixture"))
     shard = io.BytesIO()
     text = Text(np.arange(3, dtype=np.int32))
     packs = [(i, [Document(f"d{i}", 0, "text", "demo", (text,))]) for i in range(8)]
