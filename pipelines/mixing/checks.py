@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import HubOfflineError
 from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.checks.columns import check_scores
 from nextscale.pipelines.checks.expensive_results import protect_results
@@ -76,6 +77,8 @@ def _prefix_errors(prefix: str) -> Iterator[None]:
     """Put ``prefix`` before the message of a ConfigError that the block raises."""
     try:
         yield
+    except HubOfflineError as error:  # Callers may fall back to the bundled models.
+        raise HubOfflineError(f"{prefix}: {error}") from None
     except ConfigError as error:
         raise ConfigError(f"{prefix}: {error}") from None
 
