@@ -8,6 +8,7 @@ each run, which is not repeated. An interrupted run resumes.
 - Tiny images with planted crops and placeholders measure the steps that depend on all rows.
 - Web images and clips measure the work on pixels. The difference of two runs leaves out the start.
 - Units without rows measure the driver, whose time in a small session is mostly polling.
+- For the same reason, the driver's time for crops is from a run with many small tasks.
 
 With only one size, the start of a run counts as work on its rows, so the plan is too high. CPU
 times cover all processes, including Ray's. The speeds of a GPU are assumptions.
@@ -26,6 +27,7 @@ import faiss
 import numpy as np
 
 from benchmarks.web_scale.measure import OTHER
+from benchmarks.web_scale.stubs import TASK_FACTOR
 from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
 
 CORES = 1000
@@ -141,6 +143,8 @@ def plan_images(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, 
     row_driver_s = per_row(tiny, name, "driver_s")
     if name in PHASES:
         row_driver_s = driver_s["gpu" if name in gpu_s else "ray"]
+    elif name == "cropped":
+        row_driver_s = driver_s["cropped"]
     launch_s = TOKENIZER_LAUNCH_S if name == "tokens" else 0
     row = Step(
         cpu_s=cpu_s,
@@ -246,6 +250,8 @@ def main() -> None:
     clips = [run_recipe(work, "clips", rows, options.video) for rows in options.clip_rows]
     driver_s = measure_driver(work, options.driver_rows)
     tiny = [run_recipe(work, "tiny", rows) for rows in options.tiny_rows]
+    small_tasks = run_recipe(work, "tasks", options.tiny_rows[0])
+    driver_s["cropped"] = per_row([small_tasks], "cropped", "driver_s") / TASK_FACTOR
     print_growth(tiny)
     image_steps = [name for name in tiny[-1]["steps"] if name != OTHER]
     print_plan({name: plan_images(name, web, tiny, driver_s) for name in image_steps})

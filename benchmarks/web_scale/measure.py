@@ -39,6 +39,7 @@ OTHER = "other"  # The step for the checks before a run, and for the summary aft
 FIRST_QUERY = (
     "SELECT topic, status, reason, count(*) FROM outcomes GROUP BY ALL"  # From the README.
 )
+TINY_STUBS = {"tiny": stubs.for_tiny_images, "tasks": stubs.for_small_tasks}
 _PEAKS = ("task_gb", "driver_gb")
 Steps = dict[str, Counter[str]]
 
@@ -149,10 +150,10 @@ def write_recipe(folder: Path, kind: str, url: str) -> Path:
         recipe["frames"]["min_frames"] = 1
     else:
         recipe["tokenize"]["operator"]["batch_rows"] = 8
-        recipe["documents"]["level"] = level = 64 if kind == "tiny" else 256
+        recipe["documents"]["level"] = level = 256 if kind == "web" else 64
         rules["small"]["keep"] = rules["small"]["keep"].replace(">= 256", f">= {level}")
         rules["collage"]["keep"] = "collage < 0.9"
-    if kind == "tiny":
+    if kind in TINY_STUBS:
         section["pool"] = {"workers": 2}  # One process only sends requests with one core.
     path = folder / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe, sort_keys=False), encoding="utf-8")
@@ -210,7 +211,7 @@ def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
     os.environ.update(RAY_SETTINGS | ENVIRONMENT | {stubs.FOLDER_VARIABLE: str(folder)})
     # Workers import the stubs before they get the driver's search path.
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-    install_stubs = stubs.for_tiny_images if kind == "tiny" else stubs.for_real_media
+    install_stubs = TINY_STUBS.get(kind, stubs.for_real_media)
     install_stubs()
     ray.init(
         address="local",
@@ -222,7 +223,7 @@ def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
     )
 
     # The plan takes the cost of captions from web images, so tiny images get short ones.
-    num_sentences = 2 if kind == "tiny" else 12
+    num_sentences = 2 if kind in TINY_STUBS else 12
     command = [sys.executable, "-m", "benchmarks.web_scale.server", str(num_sentences)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, text=True, **pipes) as server:

@@ -16,12 +16,14 @@ from nextscale.infra.store import storage
 from nextscale.operators.image import signature
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video.flow.optical_flow import Flow
+from nextscale.pipelines.decisions.duplicates import blocks, update
 from nextscale.pipelines.stages.extract_codes import calibrate_tokenizer
 from nextscale.tokenize_offline import codes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 FOLDER_VARIABLE = "WEB_SCALE_FOLDER"  # The folder of the run, in which requests are counted.
 DIMENSIONS = 768
+TASK_FACTOR = 64
 # With these values, 4 in 10,000 pairs of scenes have a cosine above 0.85. SigLIP 2 has this rate
 # on 231 different photographs. The rest of the unit length is noise, so a crop has 0.96.
 _TOPIC_DIMENSIONS = 16
@@ -55,6 +57,15 @@ def for_tiny_images() -> None:
     ImageFeatures._tokenize = lambda _, texts: np.zeros((len(texts), 64), np.int64)
     ImageFeatures.encode_pixels = lambda _, inputs: [row and embed(*row) for row in inputs]
     signature._measure = lambda _: {"signature": 0.0}
+
+
+def for_small_tasks() -> None:
+    """Also divide the search for duplicates into the tasks of `TASK_FACTOR` times as many rows."""
+    for_tiny_images()
+    blocks.BLOCK_ROWS //= TASK_FACTOR
+    blocks.GROUP_ROWS //= TASK_FACTOR
+    blocks.MEMORY_PER_INPUT_BYTE *= TASK_FACTOR
+    update.MAX_LOOP_BYTES //= TASK_FACTOR
 
 
 def embed(scene: int, file_bytes: int) -> np.ndarray:
