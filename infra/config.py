@@ -269,7 +269,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
 
     if generic_type is typing.Literal:
         if value not in args:
-            raise WrongValueError(where, value, f"choose one of {', '.join(map(str, args))}")
+            raise _wrong_value(where, value, f"choose one of {', '.join(map(str, args))}")
         return args[args.index(value)]
 
     if dataclasses.is_dataclass(hint):
@@ -277,12 +277,12 @@ def convert(value: Any, hint: Any, where: str) -> Any:
             _check_choices(value, where)
             return value
         if not isinstance(value, Mapping):
-            raise WrongValueError(where, value, "expected a section of `key: value` lines")
+            raise _wrong_value(where, value, "expected a section of `key: value` lines")
         return build(typing.cast(type[Any], hint), value, where)
 
     if generic_type in (tuple, list):
         if not isinstance(value, list | tuple):
-            raise WrongValueError(where, value, "expected a list")
+            raise _wrong_value(where, value, "expected a list")
         if generic_type is list or args[-1] is Ellipsis:
             items = [convert(item, args[0], f"{where}[{i}]") for i, item in enumerate(value)]
             return generic_type(items)
@@ -292,7 +292,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
 
     if generic_type is dict:
         if not isinstance(value, Mapping):
-            raise WrongValueError(where, value, "expected `key: value` lines")
+            raise _wrong_value(where, value, "expected `key: value` lines")
         return {
             str(key): convert(item, args[1], _dotted_key(where, key)) for key, item in value.items()
         }
@@ -316,7 +316,7 @@ def _convert_union(value: Any, member_types: tuple[Any, ...], where: str) -> Any
     # No member fits. For `bool | Literal[...]`, list all choices instead of just "expected bool".
     if options[0] is bool and typing.get_origin(options[-1]) is typing.Literal:
         words = ", ".join(typing.get_args(options[-1]))
-        raise WrongValueError(where, value, f"choose one of true, false, {words}")
+        raise _wrong_value(where, value, f"choose one of true, false, {words}")
     raise errors[0]
 
 
@@ -329,14 +329,14 @@ def _convert_scalar(value: Any, hint: Any, where: str) -> Any:
         try:
             return float(value)
         except ValueError:
-            raise WrongValueError(where, value, "expected a number") from None
+            raise _wrong_value(where, value, "expected a number") from None
 
     if typing.get_origin(hint) is not None or not isinstance(hint, type):
         raise ConfigError(f"`{where}` has the type {hint}, which cannot be read from a recipe")
     if value != value:  # Only NaN differs from itself.
         raise ConfigError(f"`{where}` is nan: use a number")
     if not isinstance(value, hint) or (type(value) is bool and hint is not bool):
-        raise WrongValueError(where, value, f"expected {hint.__name__}")
+        raise _wrong_value(where, value, f"expected {hint.__name__}")
     return str(value) if isinstance(value, YamlString) else value
 
 
@@ -366,7 +366,7 @@ def _build_plugin(value: Any, plugin: Plugin, where: str) -> Any:
         return plugin.complete(value)  # A Python caller has already created the object.
     parameters = {"use": value} if isinstance(value, str) else value
     if not isinstance(parameters, Mapping) or not isinstance(parameters.get("use"), str):
-        raise WrongValueError(where, value, "expected a name, or `use: name` and parameters")
+        raise _wrong_value(where, value, "expected a name, or `use: name` and parameters")
 
     name = parameters["use"]
     try:
@@ -379,6 +379,10 @@ def _build_plugin(value: Any, plugin: Plugin, where: str) -> Any:
     if class_ is plugin.function_class:
         arguments["function"] = name
     return plugin.complete(build(class_, arguments, where))
+
+
+def _wrong_value(where: str, value: object, fix: str) -> WrongValueError:
+    return WrongValueError(f"`{where}` is {value!r}: {fix}", value)
 
 
 def _dotted_key(place: str, key: object) -> str:

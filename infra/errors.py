@@ -3,6 +3,9 @@
 Any other exception is a bug. Bad samples do not raise, but become failed rows.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 LOST_CLUSTER = (
     "the head of the Ray cluster or Ray on this node has ended: start it again, and run the same "
     "command to resume"
@@ -20,13 +23,12 @@ class ConfigError(NextscaleError, ValueError):
 class WrongValueError(ConfigError):
     """A value in a recipe does not have the type of its field."""
 
-    def __init__(self, place: str, value: object, fix: str) -> None:
-        super().__init__(place, value, fix)
+    def __init__(self, message: str, value: object) -> None:
+        super().__init__(message, value)
         self.value = value
 
     def __str__(self) -> str:
-        place, value, fix = self.args
-        return f"`{place}` is {value!r}: {fix}"
+        return str(self.args[0])
 
 
 class ConfirmationError(ConfigError):
@@ -84,3 +86,14 @@ class MissingExtraError(NextscaleError, ImportError):
 
 class WorkerError(NextscaleError, RuntimeError):
     """The workers of a phase keep crashing, or their cluster is lost."""
+
+
+@contextmanager
+def prefix_errors(place: str) -> Iterator[None]:
+    """Start the message of a ConfigError in the block with ``place``. The error keeps its type."""
+    try:
+        yield
+    except ConfigError as error:
+        message, *details = error.args
+        error.args = (f"{place}: {message}", *details)
+        raise

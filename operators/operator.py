@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, runtime_ch
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.errors import ConfigError, PluginError
+from nextscale.infra.errors import ConfigError, PluginError, prefix_errors
 from nextscale.infra.loaded_code import source_of
 from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
@@ -277,12 +277,10 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
                 if is_dataclass(type(value)) and not is_provided:
                     prepare(value)
 
-        try:
+        with prefix_errors(f"operator {type(operator).__name__}"):
             _check_device_of(operator)
             if isinstance(operator, _HasModels):
                 operator.prepare()
-        except ConfigError as error:
-            raise type(error)(f"operator {type(operator).__name__}: {error}") from None
 
     for operator in operators:
         features.update(name for name in operator.writes.names if name.startswith("features:"))

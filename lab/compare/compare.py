@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.config import Overrides
-from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.errors import ConfigError, NextscaleError, prefix_errors
 from nextscale.infra.tables.accounting import USES
 from nextscale.infra.user_errors import explain_errors
 from nextscale.lab.compare.arms import make_arms, write_packs, write_validation_packs
@@ -145,10 +145,8 @@ def _prepare_run(
     mixed_in_recipes: dict[str, Recipe] = {}
     for variant in variants:
         mixed_in_recipes |= {recipe.dataset: recipe for recipe, _ in variant.mixed}
-        try:
+        with prefix_errors(f"variant `{variant.name}`"):
             check_rules(variant.recipe)
-        except ConfigError as error:
-            raise ConfigError(f"variant `{variant.name}`: {error}") from None
 
     outdated_tables = []
     union_recipes = [union.recipe for union in unions]

@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 
 from nextscale.infra import config
-from nextscale.infra.errors import ConfigError, WrongValueError
+from nextscale.infra.errors import ConfigError, WrongValueError, prefix_errors
 from nextscale.lab.compare.experiment import Experiment
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import find_recipe
@@ -79,10 +79,8 @@ def load_experiment(
 
     variants: list[Variant] = []
     for name in sorted(experiment.variants, key=lambda name: name != "baseline"):
-        try:
+        with prefix_errors(f"variant `{name}`"):
             variants += _expand_sweep(experiment, path.parent, name)
-        except ConfigError as error:
-            raise ConfigError(f"variant `{name}`: {error}") from None
 
     num_names = len({variant.name for variant in variants})
     if len(variants) < 2 or num_names < len(variants):

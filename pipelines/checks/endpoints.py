@@ -5,10 +5,9 @@ Only the operators of outdated tables are checked, because the others will not r
 
 import logging
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.waiting import announce_if_slow
@@ -32,7 +31,7 @@ Client = RequestParameters | GenerateImages
 def check_endpoints(storage: Storage, outdated: Sequence[Comparison]) -> None:
     """Try the servers that the outdated tables need from this machine. Raises ConfigError."""
     for table, operator in _list_clients(outdated):
-        with _naming(table):
+        with prefix_errors(table):
             if isinstance(operator, RequestParameters) and operator.engine == "vllm":
                 check_vllm(operator)  # An engine gets its trial when it has started.
                 continue
@@ -51,7 +50,7 @@ def check_cluster(outdated: Sequence[Comparison]) -> None:
         elif uses_ray():
             from nextscale.infra.cluster import run_on_other_nodes
 
-            with _naming(table):
+            with prefix_errors(table):
                 if isinstance(operator, GenerateImages):
                     run_on_other_nodes(partial(operator.try_servers, is_other_node=True))
                 else:
@@ -109,12 +108,3 @@ def _list_clients(outdated: Sequence[Comparison]) -> Iterator[tuple[str, Client]
                 )
             seen.append(operator)
             yield phase.table, operator
-
-
-@contextmanager
-def _naming(table: str) -> Iterator[None]:
-    """Start the message of a ConfigError in the block with a table's name."""
-    try:
-        yield
-    except ConfigError as error:
-        raise ConfigError(f"{table}: {error}") from None

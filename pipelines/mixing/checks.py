@@ -1,13 +1,11 @@
 """Load and check all recipes of a mixture, before any work starts."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.hub import HubOfflineError
+from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.checks.columns import check_scores
 from nextscale.pipelines.checks.expensive_results import protect_results
@@ -45,7 +43,7 @@ def check_mixture(
     recipes: dict[str, Recipe] = {}
     for component in mixture.components:
         if component.recipe is not None:
-            with _prefix_errors(f"component {component.name}"):
+            with prefix_errors(f"component {component.name}"):
                 path = recipe_path(component.recipe, folder)
                 recipe = load_component_recipe(mixture, component, path)
                 recipes[component.name] = recipe
@@ -53,7 +51,7 @@ def check_mixture(
                     check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
                 if component.chat:
                     chat_recipe(recipe)  # This raises if the vocabulary has no chat tokens.
-    with _prefix_errors("later_recipes"):
+    with prefix_errors("later_recipes"):
         later_recipes = [
             load_dataset_recipe(mixture, recipe_path(name, folder))
             for name in mixture.later_recipes
@@ -65,22 +63,11 @@ def check_mixture(
 
     outdated = []
     for recipe in (*distinct_datasets(recipes), *later_recipes):
-        with _prefix_errors(f"dataset {recipe.dataset}"):
+        with prefix_errors(f"dataset {recipe.dataset}"):
             outdated += check(recipe, with_tokens=recipe not in later_recipes).outdated
     if not yes:
         protect_results(mixture.storage, outdated)
     return recipes, later_recipes
-
-
-@contextmanager
-def _prefix_errors(prefix: str) -> Iterator[None]:
-    """Put ``prefix`` before the message of a ConfigError that the block raises."""
-    try:
-        yield
-    except HubOfflineError as error:  # Callers may fall back to the bundled models.
-        raise HubOfflineError(f"{prefix}: {error}") from None
-    except ConfigError as error:
-        raise ConfigError(f"{prefix}: {error}") from None
 
 
 def _check_compatible(recipes: Mapping[str, Recipe]) -> None:

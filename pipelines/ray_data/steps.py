@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.errors import ConfigError, NextscaleError, prefix_errors
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import (
     ANSWERS_COLUMN,
@@ -282,7 +282,7 @@ def _check_model(step: Step, operator: RequestParameters) -> None:
     """Try an operator's server from all nodes. Raises ConfigError if it would not get answers."""
     from nextscale.infra.cluster import run_on_other_nodes
 
-    try:
+    with prefix_errors(step.name):
         if not operator.ask and step.workspace is None:
             raise ConfigError("`ask: false` needs stored answers: pass `workspace`, or remove it")
         if operator.ask and operator.engine == "vllm":
@@ -290,8 +290,6 @@ def _check_model(step: Step, operator: RequestParameters) -> None:
         elif operator.sends_requests:
             try_servers(operator)
             run_on_other_nodes(partial(reach_servers, operator))
-    except ConfigError as error:
-        raise ConfigError(f"{step.name}: {error}") from None
 
 
 class _GpuActor:

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Literal
 import pyarrow as pa
 
 from nextscale.infra.config import check_range, convert, field_types
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import SAMPLES
@@ -474,10 +474,8 @@ class Recipe:
                 )
 
         for section, level in level_by_section.items():
-            try:
+            with prefix_errors(f"`{section}`"):
                 self.tokenizer.schedules.at(level)  # This raises for an unsupported resolution.
-            except ConfigError as error:
-                raise ConfigError(f"`{section}`: {error}") from None
 
     @property
     def image_sizes(self) -> tuple[Size, ...]:
