@@ -37,6 +37,7 @@ from nextscale.pipelines.summary.text_faults import (
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
 MAX_REASONS = 6  # The summary names this many reasons for losses, and sums up the others.
+MIN_ADVISED_SHARE = 0.2  # A rule that rejects less does what it is for, and gets no advice.
 _OTHER_LANGUAGES = (
     "  This threshold suits English. In our test, it rejected 4 of 12 true texts in other "
     "languages: see docs/guides/crawls.md"
@@ -221,7 +222,7 @@ def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:
 
 
 def _reason_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
-    """Yield the largest losses of any kind, and the sum of the others. Rules get advice."""
+    """Yield the largest losses of any kind, and the sum of the others. Strict rules get advice."""
     rules = {rule.name: rule for rule in (*recipe.decide.rules, *recipe.caption_rules)}
     _, num_seen = steps[0]
 
@@ -234,7 +235,8 @@ def _reason_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]
     for loss in losses[:num_named]:
         line = f"{loss.status} {describe(loss.num_lost)}: {loss.reason}"
         rule = rules.get(loss.reason)
-        changes = _looser_limits(rule) if rule and "checks" not in rule.expression else []
+        is_large = loss.num_lost >= MIN_ADVISED_SHARE * num_seen
+        changes = _looser_limits(rule) if rule and is_large else []
         yield f"{line}. To keep more, {', or '.join(changes)}" if changes else line
         if rule and rule.name == USELESS_CAPTION_RULE and "caption_similarity" in rule.expression:
             yield _OTHER_LANGUAGES
@@ -303,6 +305,8 @@ def _looser_limits(rule: Rule) -> list[str]:
     """Return in which direction each limit of a rule must move, so that more samples pass."""
     if rule.top is not None:
         return ["raise `top`"]
+    if "checks" in rule.expression:
+        return []
     limited = [threshold for threshold in thresholds(rule) if threshold.sides]
     changes = []
     for threshold in limited:

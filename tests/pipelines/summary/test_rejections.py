@@ -27,7 +27,7 @@ def keep(condition: str) -> Decide:
     ("changes", "expected"),
     [
         ({"decide": keep("width > 9000")}, ["rejected: mine", "change the rule `width > 9000`"]),
-        ({"decide": keep("width > 300")}, ["%): mine. To keep more, lower its threshold 300"]),
+        ({"decide": keep("width > 560")}, ["%): mine. To keep more, lower its threshold 560"]),
         ({"decide": keep("600 > width")}, ["%): mine. To keep more, raise its threshold 600"]),
         (
             {"decide": keep("(metadata->>'clip')::DOUBLE > 0.3")},
@@ -58,6 +58,15 @@ def test_a_frequent_reason_is_explained(
     text = "\n".join(loss_lines(recipe))
     for part in expected:
         assert part in text
+
+
+def test_a_rule_that_rejects_few_samples_gets_no_advice(
+    curated: ImageRecipe, curate_here: Callable[[ImageRecipe], None]
+) -> None:
+    recipe = replace(curated, decide=keep("width > 300"))
+    curate_here(recipe)
+    [line] = [line for line in loss_lines(recipe)[0].splitlines() if ": mine" in line]
+    assert line == "  rejected 2 (12.5%): mine"
 
 
 def test_missing_images_of_web_documents_are_reported(tmp_path: Path) -> None:
