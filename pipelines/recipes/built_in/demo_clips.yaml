@@ -31,7 +31,7 @@ transitions:
     between_frames: false    # Only a large model can describe what happens between two frames.
   rules: [{name: bad_text, keep: "len(checks) = 0"}]
 
-documents: {level: 256}
+documents: {level: 128}      # Small frames are four times as fast to encode.
 tokenizer: {use: latent}
 tokenize: {operator: {rate: 0.6}}
 pack: {packing: {tokens_per_pack: 8192}}

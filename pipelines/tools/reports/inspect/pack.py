@@ -44,7 +44,7 @@ T = TypeVar("T")
 SIDE = 360  # Longer side of an image, in pixels.
 TEXT_CHARACTERS = 4_000
 MAX_IMAGES = 200  # Browsers become slow with more images.
-REPORT_IMAGES = 3  # A CPU needs seconds to decode an image, so a report shows few.
+REPORT_IMAGES = 2  # A CPU needs seconds to decode an image, so a report shows few.
 REPORT_CANDIDATES = 16  # A report chooses its pack among this many.
 
 
