@@ -24,7 +24,7 @@ transitions:
   operator:                  # The model captions the clips that have no caption of their own.
     engine: transformers
     model: HuggingFaceTB/SmolVLM-256M-Instruct
-    caption_prompt: caption_clip.txt
+    caption_prompt: What does this image show? Answer in one short sentence.
     caption_frames: 1
     max_tokens: 40
     caption_encoder: {model: google/siglip2-base-patch16-224}

@@ -6,8 +6,8 @@ name: demo-mixture
 workspace: workspace/demo
 
 components:                  # Each `share` is a fraction of the tokens.
-  - {name: images, recipe: demo.yaml, share: 0.7}
-  - {name: clips, recipe: demo_clips.yaml, share: 0.2}
+  - {name: images, recipe: demo.yaml, share: 0.75}
+  - {name: clips, recipe: demo_clips.yaml, share: 0.15}
   - {name: texts, recipe: demo_texts.yaml, share: 0.1}
 
 packing: {tokens_per_pack: 2048}
