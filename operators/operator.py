@@ -361,13 +361,7 @@ class FunctionOperator(Operator):
         return result
 
 
-_OTHER_SCORES = (
-    "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`. "
-    "`overlays` and `signature` find watermarks. "
-    "To learn a score from your labels, add "
-    "`{use: learned, name: NAME}` in a later group than `image_embedding`. For a Hub model, "
-    "use `{use: image_classifier, model: HUB_ID}`."
-)
+_OTHER_SCORES = "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`."
 
 
 class _OperatorPlugin(Plugin):

@@ -22,21 +22,18 @@ MIN_USABLE = 20  # After this many usable answers, refusals are the fault of the
 NUM_EXAMPLES = 3
 _EXAMPLE_CHARACTERS = 100
 
-NO_REASONING = (
-    "turn reasoning off with `extra_body: {chat_template_kwargs: {enable_thinking: false}}`, or "
-    "`{reasoning_effort: none}` for a hosted model"
-)
+_NO_REASONING = "turn reasoning off (docs/guides/captions.md)"
 _SEES_IMAGES = "check that the server passes the images to the model, or use a larger model"
 _FIXES = {
-    "truncated": f"raise `max_tokens`, ask for a shorter text, or {NO_REASONING}",
-    "empty": f"if the model reasons, raise `max_tokens`, or {NO_REASONING}",
+    "truncated": f"raise `max_tokens`, ask for a shorter text, or {_NO_REASONING}",
+    "empty": f"if the model reasons, raise `max_tokens`, or {_NO_REASONING}",
     "mismatch": _SEES_IMAGES,
     "no_content": _SEES_IMAGES,
     "unread": "raise `short_side`, or use a model that reads better",
     "talk": _SEES_IMAGES,
     "refusal": _SEES_IMAGES,
     "repeated": "restart the server, or add `extra_body: {repetition_penalty: 1.1}`",
-    "unreadable_answer": f"raise `max_tokens`, use a larger model, or {NO_REASONING}",
+    "unreadable_answer": f"raise `max_tokens`, use a larger model, or {_NO_REASONING}",
     "value_cut": "raise `max_value_characters`",
     "timeout": "raise `timeout_s`",
 }

@@ -13,7 +13,6 @@ import numpy as np
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.recipe_paths import as_written
-from nextscale.operators.vlm.answer_watch import NO_REASONING
 from nextscale.operators.vlm.caption_checks import failed_checks
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.operators.vlm.chat_completions import chat_request, list_models
@@ -247,7 +246,8 @@ def _ask(operator: RequestParameters, question: Question, *, is_known: bool = Fa
         other_fix = "set `logprobs: false`" if question.choices else "raise `max_tokens`"
         raise ConfigError(
             f"the model at {operator.addresses[0]} uses all {question.max_tokens} tokens for "
-            f"reasoning, and gives no answer: {NO_REASONING}, or {other_fix}"
+            "reasoning, and gives no answer: turn it off with `extra_body` "
+            f"(docs/guides/captions.md), or {other_fix}"
         )
     return answer
 

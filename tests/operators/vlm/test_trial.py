@@ -55,7 +55,7 @@ def accept_two_images(request):
     [
         (lambda _: (200, completion("A quiet harbour.")), {}, "do not depend on the image"),
         (ask_for_image, {}, "do not depend on the image"),
-        (reason, {}, r"uses all \d+ tokens for reasoning.*enable_thinking: false"),
+        (reason, {}, r"uses all \d+ tokens for reasoning.*turn it off with `extra_body`"),
         (lambda _: (404, b"?"), {"model": "x"}, f"model `x`: set `model` to one of {MODEL}"),
         (lambda _: (401, b"no"), {}, r"\(HTTP 401: no\). Set `api_key_env`"),
         (lambda _: (503, b"Loading"), {"wait_s": 0.2}, "Wait until the server has loaded"),

@@ -196,7 +196,7 @@ def _list_unused_columns(source: Source, rows: list[Row]) -> list[str]:
         return []
     more = f" and {len(unused) - MAX_COLUMNS} more" if len(unused) > MAX_COLUMNS else ""
     listed = ", ".join(unused[:MAX_COLUMNS])
-    return [f"the columns {listed}{more} are not used by any setting, and become `metadata`"]
+    return [f"no setting uses these columns, so they become `metadata`: {listed}{more}"]
 
 
 def _suggest_project_folder(source: Source, rows: list[Row]) -> list[str]:
