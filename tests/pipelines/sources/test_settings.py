@@ -45,7 +45,7 @@ def test_init_lists_the_columns_that_it_does_not_use():
     save_image("photos/a.png", 0)
     row = {"image": "a.png", "caption": ["One pattern.", "Some colours."], "crop": [0, 0, 9, 9]}
     save_rows("photos/table.jsonl", [row])
-    assert "the columns `crop` are not used" in command("init", "images", "photos", "--offline")
+    assert "they become `metadata`: `crop`" in command("init", "images", "photos", "--offline")
 
 
 @pytest.mark.parametrize("part_files", [1, 2])
