@@ -149,6 +149,7 @@ def test_only_pipelines_the_lab_and_the_cluster_module_import_ray() -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.promise
 def test_importing_nextscale_does_not_change_global_state() -> None:
     """Other libraries are imported before the snapshot, because their effects are not ours."""
     libraries = {

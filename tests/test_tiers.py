@@ -108,6 +108,20 @@ def test_consecutive_days_run_each_nightly_test_once_and_name_it(project: Path) 
     assert passed_tests(second) == {always, "test_c.py::test_long"}
 
 
+def test_two_days_run_each_slow_test_once_and_a_promise_twice(project: Path) -> None:
+    tests = [f"def test_{name}():\n    pass\n" for name in "abcde"]
+    text = "import pytest\n@pytest.mark.promise\n" + "".join(tests)
+    (project / "tests/test_x.py").write_text(text)
+    seconds = {"a": 50, "b": 20, "c": 10, "d": 10, "e": 1}
+    durations = {f"test_x.py::test_{name}": case_s for name, case_s in seconds.items()}
+    (project / "tests/durations.json").write_text(json.dumps(durations))
+
+    for day, expected, num_left in (("20000", "abe", 2), ("20001", "acde", 1)):
+        output = run_pytest(project, "--nightly-slice", day)
+        assert passed_tests(output) == {f"test_x.py::test_{name}" for name in expected}
+        assert f"day {day} leaves out {num_left} of 3" in output
+
+
 @given(st.lists(st.integers(0, int(2 * SLICE_S))))
 def test_no_slice_is_empty_or_too_long(seconds: list[int]) -> None:
     slices = assign_slices(seconds)
@@ -126,6 +140,7 @@ def test_each_invariant_has_a_test_in_every_run() -> None:
     for name, path in re.findall(r"\[(test_\w+)\]\((tests/\S+\.py)\)", promises):
         statements = ast.parse((ROOT / path).read_text()).body
         [test] = [node for node in statements if getattr(node, "name", "") == name]
+        assert "pytest.mark.promise" in map(ast.unparse, test.decorator_list), name
         assignments = [node for node in statements if isinstance(node, ast.Assign)]
         file_marks = [node for node in assignments if ast.unparse(node).startswith("pytestmark")]
         for mark in (*test.decorator_list, *file_marks):

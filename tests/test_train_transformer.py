@@ -75,6 +75,7 @@ def draw_scenes(packs: nextscale.Packs, weights, scenes) -> list[np.ndarray]:
 
 
 @pytest.mark.integration
+@pytest.mark.promise
 def test_a_run_that_resumes_on_fewer_ranks_equals_a_plain_loop(tmp_path):
     packs = write_random_packs(tmp_path, "latent", num_packs=5)
     output = tmp_path / "run"

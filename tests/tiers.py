@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from tests.durations import QUICK_S, DurationRecorder, load_durations, name_of
 INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
 SLICE_S = 480.0  # CPU seconds of the nightly tests in one CI run, unless one case takes longer.
 MAX_CASE_S = 1200.0  # A longer case is in no slice, because CI could exceed its time limit.
+ALTERNATING_S = 2.0  # CI runs an integration case of this many CPU seconds every second day.
 UNMEASURED_NIGHTLY_S = 30.0  # Assumed for a case until its duration is stored.
 NIGHTLY_TIMEOUT_S = 3600  # The default of 900 s is too short for some of them on a busy machine.
 _SLICE = pytest.StashKey[str]()
@@ -85,6 +87,27 @@ def select_slice(
     return [item for item in items if item in chosen or not is_nightly(item)], description
 
 
+def select_half(
+    items: Sequence[pytest.Item], durations: Mapping[str, float], day: int
+) -> tuple[list[pytest.Item], str]:
+    """Return all tests but the slow integration cases of the next day, and a description.
+
+    Promises run every day. The other slow cases form two halves of neighbours with equal times.
+    """
+    slow = [
+        item
+        for item in items
+        if expected_seconds(item, durations) >= ALTERNATING_S
+        and not any(map(item.get_closest_marker, ("nightly", "promise", "smoke")))
+    ]
+    seconds = [expected_seconds(item, durations) for item in slow]
+    half_s = sum(seconds) / 2
+    num_first = sum(end_s <= half_s for end_s in accumulate(seconds))
+    left_out = set(slow[:num_first] if day % 2 else slow[num_first:])
+    description = f"day {day} leaves out {len(left_out)} of {len(slow)} slow integration cases"
+    return [item for item in items if item not in left_out], description
+
+
 def group_of(item: pytest.Item) -> str:
     """Return a name for the tests of one process: a file, or the users of an expensive fixture."""
     fixtures = getattr(item, "fixturenames", ())
@@ -97,7 +120,7 @@ def group_of(item: pytest.Item) -> str:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--nightly-slice", type=int, help="Run only this slice of the nightly tests.")
+    parser.addoption("--nightly-slice", type=int, help="Run only the tests of this day of CI.")
     parser.addoption("--store-durations", action="store_true", help="Update durations.json.")
 
 
@@ -121,7 +144,9 @@ def pytest_collection_modifyitems(
 
     day = config.getoption("nightly_slice")
     if day is not None:
-        items[:], description = select_slice(items, durations, day)
+        items[:], slice_description = select_slice(items, durations, day)
+        items[:], half_description = select_half(items, durations, day)
+        description = f"{slice_description}\n{half_description}"
         config.stash[_SLICE] = description
         if hasattr(config, "workeroutput"):
             config.workeroutput["nightly_slice"] = description

@@ -244,6 +244,7 @@ def test_a_large_file_is_read_completely_despite_truncated_responses(behind_prox
     gc.collect()
 
 
+@pytest.mark.promise
 def test_leases_exclude_each_other(workspace, monkeypatch):
     monkeypatch.setattr(leases, "POLL_S", 0.05)
     # Each of 6 threads acquires the lease 3 times, and is its only holder each time.

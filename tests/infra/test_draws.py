@@ -26,6 +26,7 @@ def test_python_and_sql_give_the_same_numbers(seed: int) -> None:
             assert [value for (value,) in rows] == [uniform(purpose, id_, seed) for id_ in ids]
 
 
+@pytest.mark.promise
 def test_all_purposes_and_seeds_are_even_and_independent_in_pairs() -> None:
     cases = [case for case in product(Purpose, (0, 1)) if case != (Purpose.VALIDATION_SPLIT, 1)]
     draws = {case: np.array([uniform(case[0], id_, case[1]) for id_ in IDS]) for case in cases}

@@ -8,6 +8,8 @@ from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 from typing import get_args, get_type_hints
 
+import pytest
+
 from nextscale.operators.operator import NamedOperator
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
@@ -42,6 +44,7 @@ def list_defaults():
     return json.loads(json.dumps(classes, default=lambda value: type(value).__name__))
 
 
+@pytest.mark.promise
 def test_a_default_only_changes_with_the_version():
     current = list_defaults()
     recorded = json.loads(PATH.read_text(encoding="utf-8"))

@@ -218,6 +218,7 @@ def parts_of(storage):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.promise
 def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes):
     history = History(tmp_path / "texts", seed)
     steps = []
@@ -297,6 +298,7 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
 
 
 @pytest.mark.parametrize("run", [update, compact_all, remove])
+@pytest.mark.promise
 def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, changes, monkeypatch):
     """Copy the workspace before every nth change, and let another process resume there."""
     history = History(tmp_path / "texts", 3)

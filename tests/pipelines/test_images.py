@@ -93,6 +93,7 @@ def versions(workspace: Path) -> dict[str, str]:
 
 
 @pytest.mark.integration
+@pytest.mark.promise
 def test_every_file_has_exactly_one_result(tmp_path: Path, broken: Path, curate: Any) -> None:
     curate(make_recipe(tmp_path / "ws", broken))
     con = catalog.connect(Storage(str(tmp_path / "ws")))

@@ -480,6 +480,7 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
 
 
 @pytest.mark.integration
+@pytest.mark.promise
 def test_no_held_out_image_is_trained_on_in_any_component():
     """Images 0 to 19 are shared by four datasets, in which they have different roles."""
     write_photos(range(20))

@@ -50,6 +50,7 @@ def check_stored_mix(table: str, prefix: str = "") -> None:
     assert not list(mix_warnings(storage, table))
 
 
+@pytest.mark.promise
 def test_recipes_growth_and_mixtures_have_the_asked_mix(url) -> None:
     for name, faults in project.audit_recipes(NUM_IMAGES, url):
         assert not faults, name

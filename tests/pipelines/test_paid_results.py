@@ -66,6 +66,7 @@ def read_captions(dataset="crawl"):
     return dict(select(f"{query} WHERE dataset = '{dataset}'"))
 
 
+@pytest.mark.promise
 def test_moved_and_resharded_tars_only_pay_for_new_images(server):
     write_tar("crawl/0.tar", range(8))
     curate(server, scores=with_judge(server))
@@ -134,6 +135,7 @@ def test_the_last_bits_of_a_decoder_play_no_part(server, monkeypatch):
     ids=["prompt", "model", "shorter", "limit", "crop", "size", "hint", "image"],
 )
 @pytest.mark.usefixtures("asks_at_once")
+@pytest.mark.promise
 def test_another_question_is_counted_and_gets_a_new_answer(server, change, num_new):
     tar = {"draw": lambda number: draw_png(number, bar_pixels=16 * (number % 2)), "text": "Sheet"}
     sections = {"captions": {"prompt": "Describe {caption}."}}

@@ -54,5 +54,6 @@ def table_runs(request, tmp_path_factory):
 
 
 @pytest.mark.parametrize("row", nightly_except(TABLE, *IN_EVERY_RUN), ids=str)
+@pytest.mark.promise
 def test_weights_and_log_equal_those_of_a_plain_loop(table_runs, row):
     check_row(table_runs, row)

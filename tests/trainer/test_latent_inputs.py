@@ -22,6 +22,7 @@ CALIBRATION = read_calibration(bundled_calibration(32))
 
 
 @pytest.mark.integration
+@pytest.mark.promise
 def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_packs, tmp_path):
     packs = write_packs(tmp_path / "bits", bitwise=True)
     # The bitwise packs have 16 codes, which are 4 bits.

@@ -37,6 +37,7 @@ def select_photo(columns, number):
 
 
 @pytest.mark.parametrize("dataset", earlier.FINISHED)
+@pytest.mark.promise
 def test_a_finished_dataset_keeps_its_paid_results(dataset, facts, server):
     command("curate", f"{dataset}.yaml")
     assert server.answered == []
@@ -169,6 +170,7 @@ def test_an_upgraded_workspace_draws_caption_styles_by_id_as_before():
         assert style == draw_styles(candidates, sample_id, seed=0, count=1)[0].style.name
 
 
+@pytest.mark.promise
 def test_an_upgrade_that_is_killed_before_any_change_loses_nothing(facts, monkeypatch):
     """A copy of the workspace before each change is what a kill at that moment would leave."""
     copies = []

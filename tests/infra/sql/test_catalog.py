@@ -23,6 +23,7 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
     return Storage(request.getfixturevalue("s3") + "/ws")
 
 
+@pytest.mark.promise
 def test_views_contain_the_rows_of_complete_tables_only(storage: Storage) -> None:
     """`fill` writes the samples 0 to 5, and also leaves the files of a killed run."""
     fill(storage)

@@ -209,6 +209,7 @@ def quick_fences(monkeypatch):
     monkeypatch.setattr(fence, "VALID_S", 0.0)
 
 
+@pytest.mark.promise
 def test_a_worker_cannot_change_files_after_its_run(storage, quick_fences):
     with leases.use_workspace(storage):
         # A worker gets pickled fences, which allow changes only while the run holds its lease.

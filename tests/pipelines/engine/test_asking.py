@@ -118,6 +118,7 @@ def without_pauses():
 
 @pytest.mark.usefixtures("without_pauses")
 @pytest.mark.parametrize("seed", [0, *nightly_except(range(1, 20), 1, 2, 3, 4)])
+@pytest.mark.promise
 def test_random_faults_give_the_tables_of_an_undisturbed_run(
     tmp_path, model, server, seed, monkeypatch
 ):

@@ -200,6 +200,7 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     assert costs["session"].startswith("1 node with 4 CPUs")
 
 
+@pytest.mark.promise
 def test_bytes_do_not_depend_on_workers_and_units(tmp_path: Path, log: Path) -> None:
     run_phase(Storage(str(tmp_path / "a")), make_phase(Square(str(log))))
     changes: tuple[dict[str, int], ...] = (

@@ -301,6 +301,7 @@ def test_tasks_with_large_units_end_early_and_the_next_round_gives_them_fewer(mo
     assert sizes == [16, 2]  # The second round has 130 units in 44 tasks.
 
 
+@pytest.mark.promise
 def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(
     recipe, tmp_path, second_node
 ):

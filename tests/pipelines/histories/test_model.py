@@ -213,6 +213,7 @@ TWO_STAGES = History(
 
 
 @pytest.mark.parametrize("name", nightly_except(TAKEDOWNS, "a file in other modalities"))
+@pytest.mark.promise
 def test_no_marker_of_a_forgotten_sample_remains(name, tmp_path):
     """After each `forget`, `replay` scans the files for the forgotten images and captions."""
     replay(TAKEDOWNS[name], tmp_path)

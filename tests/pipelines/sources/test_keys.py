@@ -61,6 +61,7 @@ def count_computed(recipe):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.promise
 def test_rows_that_move_keep_their_ids_labels_and_results(layout):
     media, suffix, content = LAYOUTS[layout]
     recipe = make_recipe(media, PAIRS if media == "pair" else {"kind": suffix})

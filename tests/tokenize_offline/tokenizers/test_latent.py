@@ -46,6 +46,7 @@ def calibrated(model, images, path, bits=64):
 
 @pytest.mark.parametrize("name", nightly_except(ARCHITECTURES, "stable_diffusion"))
 @torch.inference_mode()
+@pytest.mark.promise
 def test_codes_approximate_the_latents_of_diffusers(name, images, tmp_path):
     model = write_autoencoder(tmp_path / "pipeline/vae", name)
     tokenizer = calibrated(str(tmp_path / "pipeline"), images[1:], tmp_path / "calibration")

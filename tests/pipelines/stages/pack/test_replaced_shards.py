@@ -73,6 +73,7 @@ def forget(storage, sample):
 
 
 @pytest.mark.parametrize("outdated", ["remove", "rebuild"])
+@pytest.mark.promise
 def test_shards_expire_seven_days_after_their_replacement(storage, pack, monkeypatch, outdated):
     start_s = time.time()
     read_clock = time.time

@@ -55,6 +55,7 @@ def folder(tmp_path, monkeypatch):
     ],
     ids=["keep", "top"],
 )
+@pytest.mark.promise
 def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
     # The first copy is too small, the second fails the judge's rule, and the third passes.
     copies = [(96, WRONG), (192, WRONG), (192, RIGHT)]

@@ -163,6 +163,7 @@ RAY_JOB = json.dumps({"runtime_env": {"env_vars": {"AWS_REGION": "eu-north-1"}}}
 
 
 @pytest.mark.usefixtures("second_node")
+@pytest.mark.promise
 def test_workers_of_two_nodes_receive_the_module(lab: Path, tmp_path: Path) -> None:
     """Another process joins the session, whose workers cannot import from the folder ``lab``."""
     nodes = tmp_path / "nodes"

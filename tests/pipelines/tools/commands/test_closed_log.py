@@ -38,6 +38,7 @@ def run_without_reader(*arguments, log="pipe", is_buffered=False):
 
 
 @pytest.mark.parametrize("log", ["pipe", "none"])
+@pytest.mark.promise
 def test_a_run_finishes_without_its_log(recipe, log):
     assert run_without_reader("curate", recipe, "--num-cpus", "1", log=log) == 0
     assert select("SELECT count(*) FROM documents") == [3]
