@@ -78,7 +78,7 @@ def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
     ("name", "message"),
     [
         ("clartiy", "unknown operator `clartiy`: did you mean `clarity`?"),
-        ("xyzzy", "name: xyzzy.*image_classifier.* Name your own by its import path"),
+        ("xyzzy", "`xyzzy`: see .*operators.md.* Name your own by its import path"),
         ("results", "unknown operator `results`"),
         ("no_such_module:Faces", "cannot import `no_such_module` .*install it, or move it next"),
         (":Faces", "cannot import ``"),
