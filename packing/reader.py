@@ -466,6 +466,7 @@ class PackStream(IterableDataset[Pack]):
             self._progress[_FINISHED] = pass_key * _MAX_EPOCHS + start.epoch + 1
             self._progress[_FINISHED_GENERATION] = generation
 
+        is_exiting = sys.is_finalizing  # When Python exits, it clears this module's names.
         try:
             for last_micro_step, pack in zip(worker_micro_steps, loaded, strict=True):
                 # Record the position at which all workers have yielded as many packs as this one.
@@ -478,7 +479,7 @@ class PackStream(IterableDataset[Pack]):
                 yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
         finally:  # The epoch also ends if the caller stops right after the last pack.
             # An abandoned pass may only be closed after `set_epoch`, or during the next pass.
-            is_current = generation == self._progress[_GENERATION]
+            is_current = not is_exiting() and generation == self._progress[_GENERATION]
             is_current = is_current and pass_number == self._num_passes
             if last_micro_step >= num_micro_steps - 1 and is_current:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)

@@ -514,6 +514,25 @@ def test_packs_are_read_without_pytorch(tmp_path: Path) -> None:
     assert process.stdout.split() == ["3", str(NUM_PACKS)], process.stderr
 
 
+UNFINISHED = """
+import sys
+import nextscale
+from torch.utils.data import DataLoader
+
+stream = nextscale.PackStream(nextscale.open_packs(sys.argv[1]))
+iterator = iter(DataLoader(stream, batch_size=None, collate_fn=lambda pack: pack))
+next(iterator)
+"""
+
+
+@pytest.mark.integration
+def test_a_script_can_end_in_the_middle_of_an_epoch(tmp_path: Path) -> None:
+    write_packs(tmp_path)
+    command = [sys.executable, "-c", UNFINISHED, str(tmp_path)]
+    process = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "Exception ignored" not in process.stderr
+
+
 TRAIN = """
 import sys
 import infra, packing, trainer
