@@ -102,6 +102,11 @@ def write_images(folder: Path, count: int, size: tuple[int, int]) -> bytes:
     return (folder / "0.jpg").read_bytes()
 
 
+def fused_dataset(*arguments, num_blocks: int):
+    """Return the dataset in which one actor does all stages. It chooses its own blocks."""
+    return on_ray._dataset(*arguments)
+
+
 def busy_fraction(
     folder: Path, name: str, device: Device | Model, unit_rows: int | None = None
 ) -> float:
@@ -111,7 +116,7 @@ def busy_fraction(
     tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "scores": [group]}
     recipe = build_recipe(tree)
     [samples] = index_sources(Run(recipe))
-    dataset = on_ray._dataset if name == "fused" else on_ray._staged_dataset
+    dataset = fused_dataset if name == "fused" else on_ray._staged_dataset
     with patch.object(on_ray, "_staged_dataset", dataset):
         started_s = time.time()
         score_source(recipe, recipe.sources[0], samples)
