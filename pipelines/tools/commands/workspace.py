@@ -87,7 +87,9 @@ def forget(
     is_gone = run_confirmed(
         lambda yes: forget_samples(loaded, request._replace(yes=yes), ray, num_cpus), yes
     )
-    if is_gone and not dry_run:
+    if dry_run:
+        print_lines(["nothing was removed, because of --dry-run"])
+    elif is_gone:
         print_next("status", recipe, overrides=overrides)
     return 0 if is_gone else 1
 

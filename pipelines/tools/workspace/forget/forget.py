@@ -77,12 +77,7 @@ from nextscale.pipelines.upgrade import upgrade_workspace
 
 MAX_NAMES = 5  # A confirmation prompt lists this many samples, and `--dry-run` lists all.
 NOT_REACHED = (
-    "the sources, the files of --ids and `overrides`, hidden folders, "
-    "reference images, trained models and their "
-    "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
-    "a training or uploaded to Weights & Biases, the weights of learned scores until the next "
-    "`curate`, pages outside of the workspace, copies of exports, the caches that trainers "
-    "have made from exports, and backups, snapshots, replicas and incomplete uploads of the store"
+    "sources, trained models, backups, copies of exports and more: docs/guides/takedown.md"
 )
 
 
