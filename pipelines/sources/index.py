@@ -544,12 +544,12 @@ def list_source(source: Source) -> list[SourceEntry]:
             f"{message_prefix} does not contain any {content} files ({len(files)} other files"
             f"{describe_files(files)}): {find_fix(source.modality, files)}"
         )
-    _warn_about_ignored_files(source, message_prefix, files, entries)
+    _warn_about_ignored_files(source, files, entries)
     return sorted(entries)
 
 
 def _warn_about_ignored_files(
-    source: Source, message_prefix: str, files: list[File], entries: list[SourceEntry]
+    source: Source, files: list[File], entries: list[SourceEntry]
 ) -> None:
     """Warn about the ``files`` that no entry uses, with advice if they hold most of the bytes."""
     used_uris = {source.preset.table_list} if source.preset else set()
@@ -568,7 +568,7 @@ def _warn_about_ignored_files(
     if not ignored:
         return
 
-    note = f"  {message_prefix}: {len(ignored):,} files are ignored{describe_files(ignored)}"
+    note = f"  {source.storage.root}: {len(ignored):,} files are ignored{describe_files(ignored)}"
     total_bytes = sum(file.size_bytes for file in files)
     fraction = sum(file.size_bytes for file in ignored) / max(total_bytes, 1)
     if fraction > 0.5:

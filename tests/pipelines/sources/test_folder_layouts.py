@@ -40,6 +40,10 @@ def test_images_are_recognised_with_rare_or_missing_extensions(
     # These are the two PDF files and LICENSE. Hidden files are not counted.
     assert "3 files are ignored: 2 .pdf (such as b.pdf), 1 without exten" in report
 
+    # `init` lists the folder under several names, but one note is enough.
+    index(workspace, Source(name="other", kind="folder", path=source.path))
+    assert "files are ignored" not in capfd.readouterr().err
+
 
 def test_captions_are_read_from_the_sidecars_of_different_tools(put, workspace, jpegs, index):
     files = {
