@@ -74,6 +74,8 @@ def check_kind(name: str | Path, *accepted: str) -> str:
         fix = f"run `nextscale {KINDS[kind].command} {shlex.quote(str(name))}`"
         if kind == "mixture":
             fix += ", or name the recipe of one of its datasets"
+        elif kind == "decoder_training":
+            fix += ", or name the recipe of its packs"
         elif kind == "dataset":
             fix = f"name a file with the line `kind: {accepted[0]}`"
         raise ConfigError(f"{name} is a {kind} recipe, expected {' or '.join(accepted)}: {fix}")

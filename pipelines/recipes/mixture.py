@@ -141,7 +141,9 @@ def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
     recipe = build_recipe(config.read(find_recipe(path, "dataset"), _UNUSED))
     if recipe.storage.root != mixture.storage.root:
         names = [name for name, file in built_in_recipes().items() if file == path]
-        fix = f"copy it to ./{names[0]}.yaml, and change it" if names else "change either"
+        fix = f"set `workspace: {mixture.workspace}` in it, which computes its tables there"
+        if names:
+            fix = f"copy it to ./{names[0]}.yaml, and change it"
         raise ConfigError(
             f"{path} has the workspace {recipe.workspace}, the mixture has {mixture.workspace}: "
             f"{fix}"

@@ -648,3 +648,10 @@ def test_mistakes_are_reported_before_any_work(components, message):
     with pytest.raises(ConfigError, match=message):
         mix(write_mixture("all", *components))
     assert not Path("workspace/samples").exists()
+
+
+def test_a_component_of_another_workspace_gets_the_line_to_change():
+    write_photos([0])
+    write_recipe("photos")
+    with pytest.raises(ConfigError, match=r"photos\.yaml has .*: set `workspace: \S*other` in it"):
+        mix(write_mixture("all", "photos", workspace="other"))

@@ -174,9 +174,8 @@ class PackTable(PackPhase, Table):
         )
         if self.outdated == "stop":
             raise ConfigError(
-                f"{self.table}: {problem}. Set pack.outdated=remove to take them out of their "
-                "packs (training can continue), pack.outdated=rebuild to write all packs again, or "
-                "pack.outdated=keep to train on them"
+                f"{self.table}: {problem}. Set pack.outdated=remove, after which training can "
+                "continue, or see docs/guides/lifecycle.md"
             )
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
         if self.outdated == "rebuild":

@@ -327,6 +327,9 @@ def test_a_recipe_can_be_given_in_place_of_its_workspace_or_packs(capsys, recipe
     assert find_packs(str(mixture), None) == ("m", str(tmp_path / "shared"))
     assert "packs/photos-256 does not exist" in error_of(capsys, "packs", "inspect", path)
 
+    # The recipe of a training has none.
+    assert "name the recipe of its packs" in error_of(capsys, "sql", "demo_train", "SELECT 1")
+
 
 def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):
     (tmp_path / "secret.csv").write_text("a\n1\n")
