@@ -98,7 +98,9 @@ class Plugin:
         names = self.names()
         similar_names = difflib.get_close_matches(name, names, n=1)
         advice = self.advice or f"choose one of {', '.join(names)}."
-        hint = f"did you mean `{similar_names[0]}`?" if similar_names else advice
+        hint = (
+            f"did you mean `{similar_names[0]}`?" if similar_names else advice.replace("NAME", name)
+        )
         raise ValueError(
             f"unknown {self.kind} `{name}`: {hint} Name your own by its import path, `module:name`."
         )

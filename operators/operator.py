@@ -361,7 +361,10 @@ class FunctionOperator(Operator):
         return result
 
 
-_OTHER_SCORES = "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`."
+_OTHER_SCORES = (
+    "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`. To learn from your "
+    "labels, add `{use: learned, name: NAME}` in a later group than `image_embedding`."
+)
 
 
 class _OperatorPlugin(Plugin):
