@@ -286,13 +286,15 @@ def captions(folder: Path) -> Path:
 
 def embed_images(images: Path, encoder: str, folder: Path) -> Path:
     """Store the embeddings of a folder's images, and return the path of the recipe."""
+    # One document is enough. A rule without `width` would apply before the images are read.
+    keep = "key IN ('000.jpg', 'coffee.jpg') OR width = 0"
     recipe = {
         "dataset": "embedded",
         "workspace": str(folder / "workspace"),
         "sources": [{"name": "images", "kind": "folder", "path": str(images)}],
         "encoder": {"model": encoder},
         "scores": [{"name": "embeddings", "operators": ["image_embedding"]}],
-        "decide": {"rules": [{"name": "one", "keep": "key IN ('000.jpg', 'coffee.jpg')"}]},
+        "decide": {"rules": [{"name": "one", "keep": keep}]},
         "documents": {"level": 64, "allow_no_text": True},
     }
     path = folder / "embedded.yaml"
