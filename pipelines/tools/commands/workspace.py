@@ -1,6 +1,7 @@
 """The ``nextscale workspace`` commands for maintenance, and ``nextscale forget`` for takedowns."""
 
 import shlex
+import sys
 from typing import Annotated
 
 from nextscale.pipelines.tools.commands.options import (
@@ -88,7 +89,7 @@ def forget(
         lambda yes: forget_samples(loaded, request._replace(yes=yes), ray, num_cpus), yes
     )
     if dry_run:
-        print_lines(["nothing was removed, because of --dry-run"])
+        print("nothing was removed, because of --dry-run", file=sys.stderr)
     elif is_gone:
         print_next("status", recipe, overrides=overrides)
     return 0 if is_gone else 1

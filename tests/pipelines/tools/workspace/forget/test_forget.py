@@ -133,9 +133,9 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
 
     # A dry run lists the affected rows, and changes nothing.
     assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
-    printed = capsys.readouterr().out
-    assert "scores/a/heuristics            2 rows" in printed
-    assert "nothing was removed" in printed
+    printed = capsys.readouterr()
+    assert "scores/a/heuristics            2 rows" in printed.out
+    assert "nothing was removed" in printed.err
     assert rows(storage, "SELECT count(*) FROM samples") == [(counts_before["samples"],)]
 
     # The real run removes Anna's two samples everywhere.
