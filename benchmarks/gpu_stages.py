@@ -200,7 +200,8 @@ def measure_indexing(_: Path, num_tars: int = 64) -> None:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     os.environ["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{server.port}"
     os.environ["AWS_ACCESS_KEY_ID"] = os.environ["AWS_SECRET_ACCESS_KEY"] = "testing"
-    archive, store = io.BytesIO(), s3fs.S3FileSystem()
+    archive = io.BytesIO()
+    store = s3fs.S3FileSystem()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for number in range(16):
             member = tarfile.TarInfo(f"{number}.jpg")
@@ -218,7 +219,8 @@ def measure_indexing(_: Path, num_tars: int = 64) -> None:
             started_s = time.time()
             replace(phase, pool=replace(phase.pool, workers=workers)).materialize(recipe.storage)
             seconds[name] = time.time() - started_s
-    one, every = seconds["one"], seconds["all"]
+    one = seconds["one"]
+    every = seconds["all"]
     print(f"one worker {one:.1f} s, all {every:.1f} s: {one / every:.1f} times as fast")
 
 
