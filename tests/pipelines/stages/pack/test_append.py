@@ -138,7 +138,7 @@ def test_outdated_packed_documents_stop_a_run_until_the_user_chooses(
         pack(10, 60, outdated="keep")
 
     # Documents 0 to 9 have left the dataset. Without a choice, the run changes nothing.
-    with pytest.raises(ConfigError, match=r"10 packed documents .*=remove.*=rebuild.*=keep"):
+    with pytest.raises(ConfigError, match=r"10 packed documents .*=remove.*lifecycle.md"):
         pack(10, 60)
     assert packed_ids(storage) == ids_before
 
