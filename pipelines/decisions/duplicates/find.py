@@ -61,6 +61,7 @@ from nextscale.pipelines.decisions.duplicates.update import find_duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_rule
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table, stored
 from nextscale.pipelines.engine.whole_table import WholeTable
 
@@ -286,7 +287,10 @@ class DuplicatesPhase(Table):
 
         writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
         parts = tuple(self._part_inputs(storage, old_record, writer))
-        result = find_duplicates(self._create_job(storage, name, parts), index)
+        job = self._create_job(storage, name, parts)
+        progress = Progress(self.table, job.num_rows, done=job.num_rows)
+        result = find_duplicates(job, index)
+        progress.close()
 
         metadata = {"search": name, **result.counts}
         if result.index is not None and result.index.centroids:
