@@ -117,8 +117,8 @@ def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> st
     job = make_job(storage, table)
     outdated_parts = [part for part in range(table.num_parts) if job.current(part) is None]
     if "num_files" in table.metadata:  # A source's rows are unknown until its files are read.
-        added = table.metadata["num_files"] - record.metadata["num_files"]
-        return f"{added:+,} files, {len(outdated_parts)} of {table.num_parts} parts have changed"
+        files = f"{table.metadata['num_files']:,} files (before: {record.metadata['num_files']:,})"
+        return f"{files}, {len(outdated_parts)} of {table.num_parts} parts have changed"
     # `split_part` separates the rows to compute (`rows`) from the rows that can be reused.
     num_rows = sum(len(split_part(job, part).rows) for part in outdated_parts)
     return f"{num_rows:,} of {record.num_rows:,} rows have changed"

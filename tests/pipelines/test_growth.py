@@ -21,6 +21,7 @@ from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.tools.workspace.status import status
 
 WORDS = "These words describe a harbour in the early morning, before the first boats leave."
 
@@ -81,6 +82,20 @@ def write_samples(folder, media, numbers, size=280):
             image.save(folder / f"{number}.png")
             page = {"texts": [text, None], "images": [None, f"{number}.png"]}
             (folder / f"{number}.jsonl").write_text(json.dumps(page))
+
+
+def test_the_status_of_a_source_gives_its_files_now_and_before(tmp_path, update):
+    folder = tmp_path / "a"
+    sources = [{"name": "a", "kind": "jsonl", "path": str(folder)}]
+    tree = {"media": "text", "dataset": "grown", "workspace": str(tmp_path / "workspace")}
+    recipe = build_recipe(tree | {"sources": sources})
+    write_samples(folder, "text", range(2))
+    update(recipe)
+
+    # A difference of two would hide that three files are new.
+    write_samples(folder, "text", range(2, 5))
+    (folder / "0.jsonl").unlink()
+    assert status(recipe)[0].reason.startswith("4 files (before: 2), ")
 
 
 @pytest.mark.nightly
