@@ -32,7 +32,7 @@ _CATEGORY = re.compile(
     rf"(?<![\w.])({'|'.join(CATEGORIES)})\s*(==?|!=|<>|(NOT\s+)?IN\s*\((\s*'[^']*'\s*,)*)\s*$",
     re.IGNORECASE,
 )
-_INEQUALITY = re.compile(r"(?<![<>-])[<>]=?\s*-?$")
+_INEQUALITY = re.compile(r"((?<![<>-])[<>]=?|\bBETWEEN(\s+[-\w.]+\s+AND)?)\s*-?$", re.IGNORECASE)
 
 
 def licence_sql(fields: str) -> str:
@@ -58,7 +58,7 @@ def quote_sql(sql: str) -> str:
 
     Comments are removed. Strings are hidden unless they name a field of `metadata`, or a value of
     `CATEGORIES`.
-    Long numbers may be ids, and are hidden unless they follow ``<`` or ``>``.
+    Long numbers may be ids, and are hidden unless they are bounds: ``<``, ``>`` or BETWEEN.
     """
 
     def redact(token: re.Match[str]) -> str:

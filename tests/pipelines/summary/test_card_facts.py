@@ -24,6 +24,7 @@ from tests.pipelines.projects import command, save_recipe, save_rows
         "(metadata ->> 'user')::INT NOT IN (1, 74185296)",
         "(metadata ->> 'user')::INT <> 74185296",
         "74185296 <> chat AND chat <> -74185296 AND NOT list_contains(users, 74185296)",
+        "width BETWEEN 1 AND 2 AND 74185296 <> chat",
         "len(list_filter(tags, tag -> 'secret' = tag)) = 0",
         "(metadata -> 'people' ->> 'secret') IS NULL",
         'metadata."secret@example.org" IS NULL',
@@ -41,6 +42,7 @@ def test_private_values_are_hidden(sql):
         "aesthetic > 3.9 OR image_type != 'photo'",
         "language NOT IN ('en', 'de') AND caption <> ''",
         "least(width, (metadata ->> 'original_width')::INT) >= 1024",
+        "num_words BETWEEN 50 AND 100000 AND year between -1000 and 2020",
     ],
 )
 def test_thresholds_fields_and_categories_are_shown(sql):
