@@ -80,7 +80,7 @@ subjects:
 
 train_tokenizer_full:                    # the sizes of the bundled tokenizer, and 3% of its steps
   tokenizer: {}
-  held_out_share: 0.1
+  held_out_share: 0.25                   # Of about 30 images, a tenth may be none.
   read_ahead: 1
   sample_every: 0
   learning:
