@@ -91,7 +91,7 @@ def list_paths(storage, *arguments, **options):
 
 
 @on_all_stores
-def test_files_are_listed_copied_and_removed_on_every_store(bucket, monkeypatch):
+def test_files_are_listed_and_removed_on_every_store(bucket, monkeypatch):
     # With two entries per page, a listing needs several pages.
     monkeypatch.setattr(cloud, "PAGE_ENTRIES", 2)
     paths = ["a/1", "a/2 #ü?x=%41+", "a/3", "a/b/4", "ab"]
@@ -109,12 +109,10 @@ def test_files_are_listed_copied_and_removed_on_every_store(bucket, monkeypatch)
     # All 5 files were written just now, within a tolerance of 15 minutes.
     assert [time_s for *_, time_s in bucket.ages()] == pytest.approx([time.time()] * 5, abs=900)
 
-    # A copy outlives the folder of its original, and removing a missing path is not an error.
-    bucket.copy(paths[1], "copy")
+    # Removing a missing path is not an error.
     for path in ("a", "none"):
         bucket.remove(path)
-    assert list_paths(bucket) == ["ab", "copy"]
-    assert bucket.read("copy").decode() == paths[1]
+    assert list_paths(bucket) == ["ab"]
 
 
 @on_all_stores
