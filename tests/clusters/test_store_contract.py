@@ -318,7 +318,9 @@ def test_wrong_credentials_are_reported_in_one_line(bucket, workspace, proxy, tm
         command = Command(tmp_path, f"curate recipe.yaml {options}", **variables)
         # The command exits with status 2, and its message names the credentials of this store.
         assert provider_of(bucket.root).credentials in command.finish(2)
-        assert len(command.log.read_text().splitlines()) == 1, command.log.read_text()
+        # On a slow machine, the command first says that it is running.
+        lines = command.log.read_text().splitlines()
+        assert len([line for line in lines if "`curate` is running" not in line]) == 1, lines
     assert not workspace.find()
     assert not (tmp_path / "local").exists()
 
