@@ -1,6 +1,7 @@
 """Every photograph of the paper's demo has its file, and every crop has its size and caption."""
 
 import io
+import itertools
 
 import pytest
 from PIL import Image, ImageChops, ImageStat
@@ -46,8 +47,14 @@ def test_a_crop_has_the_pixels_and_the_caption_of_its_box() -> None:
     image = Image.open(io.BytesIO(original.data))
     assert len({crop.name for crop in crops}) == len(crops) > 1
     for _, data, facts in crops:
-        difference = ImageChops.difference(Image.open(io.BytesIO(data)), image.crop(facts["box"]))
-        assert max(ImageStat.Stat(difference).mean) < 3
+        # JPEG changes the pixels, but less than a shift of the box by one pixel would.
+        crop = Image.open(io.BytesIO(data))
+        left, top, right, bottom = facts["box"]
+        errors = {}
+        for x, y in itertools.product((-1, 0, 1), repeat=2):
+            shifted = image.crop((left + x, top + y, right + x, bottom + y))
+            errors[x, y] = sum(ImageStat.Stat(ImageChops.difference(crop, shifted)).mean)
+        assert min(errors, key=errors.get) == (0, 0)
         assert facts["caption"] == describe(photograph, facts["box"])
 
 
