@@ -403,12 +403,15 @@ def test_a_recipe_is_mixed_at_two_levels(encoded, order):
         lengths = [count(segments).num_tokens for segments in selected]
         assert 600 <= sum(lengths) < 600 + max(lengths)
 
-    # A second run computes nothing, and the recipe's own documents include all six photos.
+    # A second run only looks for newly needed documents, and computes no row.
     storage = Storage("workspace")
-    runs = storage.names("runs")
+    earlier_names = set(storage.names("runs"))
     assert mix(mixture).packs == result.packs
-    assert storage.names("runs") == runs
-    assert encoded == {64: 6, 128: 4}
+    new_names = set(storage.names("runs")) - earlier_names
+    runs = [storage.read_json(f"runs/{name}") for name in new_names]
+    assert {(run["table"], run["rows_computed"]) for run in runs} <= {("documents/photos", 0)}
+    assert encoded == {64: 6, 128: 3}
+    # The recipe's own documents include all six photos.
     assert len(open_documents(["workspace/documents/photos"]).names) == 6
 
     # A forgotten photo leaves both levels, and does not return with the next mix.
