@@ -55,6 +55,12 @@ def test_a_crop_has_the_pixels_and_the_caption_of_its_box() -> None:
             shifted = image.crop((left + x, top + y, right + x, bottom + y))
             errors[x, y] = sum(ImageStat.Stat(ImageChops.difference(crop, shifted)).mean)
         assert min(errors, key=errors.get) == (0, 0)
+
+        # The crop has lost no more than any JPEG file of quality 92, also in its colours.
+        reference = io.BytesIO()
+        image.crop(facts["box"]).save(reference, "JPEG", quality=92, subsampling=0)
+        reference_error = ImageChops.difference(Image.open(reference), image.crop(facts["box"]))
+        assert errors[0, 0] <= sum(ImageStat.Stat(reference_error).mean)
         assert facts["caption"] == describe(photograph, facts["box"])
 
 
