@@ -33,7 +33,7 @@ from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import PACK_INDEX, PACKS_PER_SHARD, shard_name, write_shard
 from nextscale.pipelines.stages.pack.dataset_card import write_card
-from tests.packing.test_webdataset_recipe import read_example
+from tests.packing.guide_examples import read_example
 from tests.schedules import first_scales
 
 TOKENS_PER_PACK = 20_480

@@ -259,7 +259,7 @@ def dinov2() -> str:
 @pytest.fixture(scope="module")
 def tiny_encoder(tmp_path_factory: pytest.TempPathFactory) -> str:
     # This import is slow, and most cases do not need it.
-    from tests.operators.models.test_image_features import save_siglip
+    from tests.operators.models.tiny_siglip import save_siglip
 
     return save_siglip(tmp_path_factory.mktemp("encoder") / "siglip", seed=0)
 

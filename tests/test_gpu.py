@@ -47,7 +47,7 @@ from nextscale.trainer.memory import layer_bytes
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
 from tests.gpu_table import report
-from tests.lab.sampling.test_sampler_work import PROMPTS, make_model
+from tests.lab.sampling.tiny_decoders import PROMPTS, make_model
 from tests.null_gpu.launch import CURRENT_CARD
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu

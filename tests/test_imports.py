@@ -15,17 +15,8 @@ from pathlib import Path
 import pytest
 
 from nextscale.pipelines.tools.commands.cli import main
+from tests.source_modules import MAY_IMPORT, PRODUCT, ROOT, modules, parse_module
 
-ROOT = Path(__file__).parents[1]
-MAY_IMPORT = {
-    "infra": set(),
-    "operators": {"infra"},
-    "tokenize_offline": {"operators", "infra"},
-    "packing": {"infra"},
-    "trainer": {"packing", "infra"},
-    "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
-    "lab": {"pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
-}
 NOT_INSTALLED = {"tests", "benchmarks", "examples", "docs"}
 HEAVY = "ray torch duckdb cv2 PIL open_clip transformers deepspeed numba".split()
 PARSERS = {"argparse", "click", "typer"}
@@ -41,28 +32,15 @@ LIGHT = {
 }
 
 
-def modules(package: str) -> list[Path]:
-    """Return the modules of a package, without the scripts that create its bundled weights."""
-    return sorted(path for path in (ROOT / package).rglob("*.py") if path.parent.name != "weights")
-
-
 def module_name(path: Path) -> str:
     return ".".join(("nextscale", *path.relative_to(ROOT).with_suffix("").parts))
-
-
-PRODUCT = [path for package in MAY_IMPORT for path in modules(package)]
-
-
-@cache
-def tree(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(encoding="utf-8"))
 
 
 @cache
 def imported(path: Path) -> set[str]:
     """Return all modules that a file imports, at the top or in functions."""
     names = set()
-    for node in ast.walk(tree(path)):
+    for node in ast.walk(parse_module(path)):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -88,7 +66,7 @@ def test_packages_only_import_those_below_them() -> None:
 
 def has_operator(path: Path) -> bool:
     """Return whether a file defines a class with ``reads``, ``writes`` and ``__call__``."""
-    for node in ast.walk(tree(path)):
+    for node in ast.walk(parse_module(path)):
         if isinstance(node, ast.ClassDef):
             names = {item.name for item in node.body if isinstance(item, ast.FunctionDef)}
             names |= {
@@ -155,7 +133,7 @@ def test_importing_nextscale_does_not_change_global_state() -> None:
     libraries = {
         ast.unparse(node)
         for path in PRODUCT
-        for node in tree(path).body
+        for node in parse_module(path).body
         if isinstance(node, ast.Import | ast.ImportFrom)
     }
     lines = [
@@ -250,7 +228,7 @@ def imports_of(package: str) -> dict[str, set[str]]:
     graph: dict[str, set[str]] = {}
     for module, path in modules.items():
         imported_names = set()
-        for node in ast.walk(tree(path)):
+        for node in ast.walk(parse_module(path)):
             if isinstance(node, ast.Import):
                 imported_names |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom):

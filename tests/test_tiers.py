@@ -145,3 +145,21 @@ def test_each_invariant_has_a_test_in_every_run() -> None:
         file_marks = [node for node in assignments if ast.unparse(node).startswith("pytestmark")]
         for mark in (*test.decorator_list, *file_marks):
             assert "mark.nightly" not in ast.unparse(mark), name
+
+
+def test_no_file_imports_a_test_module() -> None:
+    """Shared code belongs in a helper module, and shared fixtures belong in a conftest.py."""
+    patterns = (
+        r"from [\w.]*\btest_\w+ import",
+        r"import (?:[\w.]+, )*[\w.]*\btest_\w+",
+        r"import \([\w\s,]*\btest_\w+",
+        r"tests\.[\w.]*\btest_\w+",  # Subprocesses and recipes refer to modules in strings.
+    )
+    paths = [*(ROOT / "tests").rglob("*.py"), *(ROOT / "benchmarks").rglob("*.py")]
+    imports = []
+    for path in paths:
+        # test_defaults.py documents how to run it by hand, which is not an import.
+        text = path.read_text(encoding="utf-8").replace("python -m tests.", "")
+        for pattern in patterns:
+            imports += [f"{path.relative_to(ROOT)}: {match}" for match in re.findall(pattern, text)]
+    assert imports == []

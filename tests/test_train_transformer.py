@@ -21,7 +21,7 @@ from nextscale.tokenize_offline import codes as visual_codes
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from tests.packing.random_packs import write_random_packs
-from tests.packing.test_format import assert_same_packs
+from tests.packing.written_packs import assert_same_packs
 
 EXAMPLE = Path(__file__).parents[1] / "examples/train_transformer.py"
 

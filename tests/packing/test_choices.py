@@ -13,8 +13,15 @@ from nextscale.infra.sequence.layout import count
 from nextscale.packing.choices import choice_of, choose_texts
 from nextscale.packing.members import documents_from_tokens
 from nextscale.packing.slices import COLUMNS, COUNTS, Slicing, slice_documents
-from tests.packing.test_measures import make_image
-from tests.packing.test_slices import COST, NONE, UNLIMITED, light, table, words
+from tests.packing.example_documents import (
+    COST,
+    NO_SLICING,
+    UNLIMITED,
+    light_columns,
+    make_image,
+    tokens_table,
+    words,
+)
 
 LENGTHS = 2, 9, 5
 
@@ -40,7 +47,7 @@ def test_single_repeats_follow_the_weights():
 def tokens():
     """A document with one text, a failed one, and one with three texts."""
     image = make_image(0, 2, "target", True)
-    rows = table(
+    rows = tokens_table(
         [("t2i", [words(4, True), image]), ("t2i", None), ("t2i", [words(9, True), image])]
     )
     rows = rows.to_pylist()
@@ -53,7 +60,7 @@ def test_slices_have_the_token_counts_of_their_chosen_captions(tokens):
 
     # The rows are used 2, 0 and 12 times. The token cap of 100 and the budget do not bind.
     slices = slice_documents(
-        light(tokens), [2, 0, 12], slicing, 100, UNLIMITED, COST, first_repeat=3
+        light_columns(tokens), [2, 0, 12], slicing, 100, UNLIMITED, COST, first_repeat=3
     )
     chosen = choose_texts(tokens.take(slices["row"]), slices["repeat"].to_numpy())
     documents = documents_from_tokens(chosen)
@@ -74,7 +81,7 @@ def test_only_the_repeats_with_a_too_long_caption_are_rejected(tokens):
     cap = tokens["num_tokens"][2].as_py() - 1
 
     # Only the third row is used, once for each of its three captions.
-    slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, UNLIMITED, COST)
+    slices = slice_documents(light_columns(tokens), [0, 0, 3], NO_SLICING, cap, UNLIMITED, COST)
     assert Counter(slices["reason"].to_pylist()) == {None: 2, "over_token_cap": 1}
 
 
@@ -89,6 +96,7 @@ def test_files_without_the_choices_field_give_the_same_slices(tokens):
 
     # The row is used three times, with a token cap of 100 and no dropped captions.
     slices = [
-        slice_documents(t, 3, NONE, 100, UNLIMITED, COST) for t in (old_table, light(tokens[:1]))
+        slice_documents(t, 3, NO_SLICING, 100, UNLIMITED, COST)
+        for t in (old_table, light_columns(tokens[:1]))
     ]
     assert slices[0] == slices[1]

@@ -10,49 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, count, layout
-from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.layout import Segment, Text, count, layout
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.sequence.segments import STORED_COUNTS, Counts
 from nextscale.packing.measures import COUNT_COLUMNS, count_rows, measure_rows
+from tests.packing.example_documents import VOCABULARY, as_row, documents, make_image
 from tests.schedules import first_scales
-
-VOCABULARY = Vocabulary(num_codes=64, text_size=100)
-
-texts = st.builds(
-    lambda length, loss: Text(np.arange(length, dtype=np.int32), loss),
-    st.integers(0, 5),
-    st.booleans(),
-)
-
-
-def make_image(schedule: int, num_scales: int, role: str, loss: bool) -> Image:
-    codes = np.arange(first_scales(schedule, num_scales).num_codes, dtype=np.int32) % 64
-    return Image(first_scales(schedule, num_scales), codes, codes[::-1], role, loss)  # type: ignore[arg-type]
-
-
-images = st.builds(
-    make_image,
-    st.integers(0, len(ROWS) - 1),
-    st.integers(1, 4),
-    st.sampled_from(["target", "condition"]),
-    st.booleans(),
-)
-documents = st.lists(st.one_of(texts, images), min_size=1, max_size=7)
-
-
-def as_row(segment: Segment) -> dict[str, object]:
-    """Return a segment in the format of the tokens table."""
-    if isinstance(segment, Text):
-        return {"kind": "text", "loss": segment.loss, "text_ids": segment.ids.tolist()}
-    return {
-        "kind": "image",
-        "role": segment.role,
-        "loss": segment.loss,
-        "schedule": str(segment.schedule),
-        "input_xor": (segment.input_codes ^ segment.target_codes).tolist(),
-        "target_codes": segment.target_codes.tolist(),
-    }
 
 
 def column(rows: list[list[Segment] | None]) -> pa.ListArray:

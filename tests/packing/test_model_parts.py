@@ -12,8 +12,8 @@ import nextscale
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary
 from nextscale.infra.sequence.schedules import square
 from nextscale.packing.packs import Pack
+from tests.packing.guide_examples import read_example
 from tests.packing.random_packs import NUM_CODES, TEXT_SIZE, write_random_packs
-from tests.packing.test_webdataset_recipe import read_example
 
 transformers = pytest.importorskip("transformers")
 

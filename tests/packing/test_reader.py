@@ -3,7 +3,6 @@
 import copy
 import gc
 import hashlib
-import io
 import itertools
 import json
 import os
@@ -15,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -24,42 +22,21 @@ from torch.utils.data import DataLoader
 import nextscale
 from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.layout import Sequence, Text, layout
-from nextscale.infra.store.storage import Storage
-from nextscale.packing.cost import Coefficients
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.index import IndexFile
-from nextscale.packing.members import Document
-from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
+from nextscale.packing.packs import Pack, Packs, open_packs, read_pack
 from nextscale.packing.reader import PackStream
-from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-
-NUM_PACKS = 23
+from nextscale.packing.shards import shard_name
+from tests.packing.written_packs import NUM_PACKS, write_numbered_packs
 
 # PyTorch warns if a loader has more workers than the machine has cores.
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
 
-def write_packs(folder: Path) -> None:
-    """Write shards of five packs. Each pack has one text, whose ids are the pack's number."""
-    storage = Storage(str(folder))
-    indexes = []
-    for number, start in enumerate(range(0, NUM_PACKS, 5)):
-        file = io.BytesIO()
-        packs = [
-            (i, [Document(f"d{i}", 0, "text", "demo", (Text(np.full(3, i, np.int32)),))])
-            for i in range(start, min(start + 5, NUM_PACKS))
-        ]
-        indexes.append(write_shard(file, shard_name(number), packs, Coefficients(1.0, 0.0, 0.0)))
-        storage.write(shard_name(number), file.getvalue())
-    storage.write_part("index.parquet", pa.concat_tables(indexes), PACK_INDEX, "pack")
-    metadata = PackMetadata("tokenizer", "text", 64, 100, 256, "fixed_length", 2_000, 0)
-    storage.write("packs.json", metadata.to_json())
-
-
 @pytest.fixture(scope="module")
 def packs(tmp_path_factory: pytest.TempPathFactory) -> Packs:
     folder = tmp_path_factory.mktemp("packs")
-    write_packs(folder)
+    write_numbered_packs(folder)
     return open_packs(folder)
 
 
@@ -458,7 +435,7 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: boo
 def test_a_damaged_pack_raises_an_error_or_is_returned_empty(
     tmp_path: Path, num_workers: int
 ) -> None:
-    write_packs(tmp_path)
+    write_numbered_packs(tmp_path)
     shard = tmp_path / shard_name(1)
     data = bytearray(shard.read_bytes())
     packs = open_packs(tmp_path)
@@ -501,7 +478,7 @@ def test_invalid_stream_arguments_are_refused(packs: Packs) -> None:
 
 
 def test_packs_are_read_without_pytorch(tmp_path: Path) -> None:
-    write_packs(tmp_path)
+    write_numbered_packs(tmp_path)
     code = (
         "import sys; sys.modules['torch'] = None\n"
         "from nextscale.packing.packs import open_packs\n"
@@ -527,7 +504,7 @@ next(iterator)
 
 @pytest.mark.integration
 def test_a_script_can_end_in_the_middle_of_an_epoch(tmp_path: Path) -> None:
-    write_packs(tmp_path)
+    write_numbered_packs(tmp_path)
     command = [sys.executable, "-c", UNFINISHED, str(tmp_path)]
     process = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "Exception ignored" not in process.stderr
@@ -547,7 +524,7 @@ print(num_packs, [name for name in ("duckdb", "ray", "cv2", "open_clip") if name
 
 @pytest.mark.integration
 def test_packs_are_read_in_a_repository_with_folders_of_the_same_names(tmp_path: Path) -> None:
-    write_packs(tmp_path / "data")
+    write_numbered_packs(tmp_path / "data")
     for name in ("infra", "packing", "trainer"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("OWNER = 'another project'")

@@ -1,6 +1,5 @@
 """Slicing is compared with a search over all cuts, and with the layout of each slice."""
 
-import io
 from collections import Counter
 from dataclasses import replace
 from itertools import combinations, combinations_with_replacement
@@ -8,7 +7,6 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -17,49 +15,30 @@ from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.layout import NO_TARGET, Image, Segment, Text, count, layout
 from nextscale.infra.sequence.segments import Counts
-from nextscale.packing.cost import Coefficients, cost
+from nextscale.packing.cost import cost
 from nextscale.packing.members import documents_from_tokens
 from nextscale.packing.slices import (
-    COLUMNS,
     COUNTS,
     SLICES,
     Slicing,
     slice_documents,
 )
 from nextscale.packing.strategies import CostRange
-from tests.packing.test_measures import VOCABULARY, as_row, documents, make_image
-
-COST = Coefficients(
-    per_token=1.0, per_pair=0.25, per_loss=0.5, per_cell=0.125, per_code_target=0.375
+from tests.packing.example_documents import (
+    COST,
+    NO_SLICING,
+    UNLIMITED,
+    VOCABULARY,
+    as_row,
+    documents,
+    light_columns,
+    make_image,
+    tokens_table,
+    words,
 )
-UNLIMITED = CostRange(np.inf, np.inf)
-NONE = Slicing(drop_captions=0.0)
+
 ALL = Slicing(drop_captions=1.0)
 SPLIT = Slicing(drop_captions=0.0, split_at_images=True)
-
-
-def words(length: int, loss: bool = False) -> Text:
-    return Text(np.arange(length, dtype=np.int32), loss)
-
-
-def table(rows: list[tuple[str, list[Segment] | None]]) -> pa.Table:
-    """Return a tokens table with the given task and segments in each row."""
-    return pa.Table.from_pylist(
-        [
-            {"doc_id": f"{i:032x}", "task": task, "source": "here"}
-            | ({} if part is None else {"segments": [as_row(segment) for segment in part]})
-            | ({} if part is None else count(part)._asdict())
-            for i, (task, part) in enumerate(rows)
-        ],
-        schema=TOKENS,
-    )
-
-
-def light(tokens: pa.Table) -> pa.Table:
-    """Return only the `COLUMNS` of a table, as they are read from Parquet."""
-    file = io.BytesIO()
-    pq.write_table(tokens, file)
-    return pq.ParquetFile(file).read(columns=COLUMNS)
 
 
 class Slice(NamedTuple):
@@ -72,7 +51,9 @@ def slices_alone(
     task: str, document: list[Segment], slicing: Slicing, cap: int, costs: CostRange
 ) -> list[Slice] | None:
     """Return the slices of a single document, or None if it does not fit into a pack."""
-    slices = slice_documents(light(table([(task, document)])), 1, slicing, cap, costs, COST)
+    slices = slice_documents(
+        light_columns(tokens_table([(task, document)])), 1, slicing, cap, costs, COST
+    )
     if slices["reason"].null_count < len(slices):
         return None
     return [
@@ -191,15 +172,19 @@ def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
     """A cap of one token too few would suffice for the pieces, or without the prompt."""
     slicing = replace(SPLIT, drop_captions=share)
     for task, document in WITH_INPUTS:
-        tokens = table([(task, document)])
+        tokens = tokens_table([(task, document)])
         size = count(document).num_tokens
 
         # With a cap of one token too few, the document is rejected.
-        [row] = slice_documents(light(tokens), 1, slicing, size - 1, UNLIMITED, COST).to_pylist()
+        [row] = slice_documents(
+            light_columns(tokens), 1, slicing, size - 1, UNLIMITED, COST
+        ).to_pylist()
         assert row["reason"] == "cannot_be_cut"
 
         # If it fits exactly, it keeps all of its images.
-        [row] = slice_documents(light(tokens), 1, slicing, size, UNLIMITED, COST).to_pylist()
+        [row] = slice_documents(
+            light_columns(tokens), 1, slicing, size, UNLIMITED, COST
+        ).to_pylist()
         assert row["reason"] is None
         [whole] = documents_from_tokens(tokens)
         packed = whole.slice(row["first_segment"], row["num_segments"], row["without_text"])
@@ -215,7 +200,7 @@ def test_a_clip_between_the_lowest_and_highest_cost_is_cut_only_with_split_at_im
     half = count(CLIP[:2])
     assert cut(CLIP, 10**6, costs) == [Slice(0, 2, half), Slice(2, 2, half)]
     whole = [Slice(0, 4, count(CLIP))]
-    assert slices_alone("interleaved", CLIP, NONE, 10**6, costs) == whole
+    assert slices_alone("interleaved", CLIP, NO_SLICING, 10**6, costs) == whole
     # A clip that costs exactly the lowest budget stays whole.
     assert cut(CLIP, 10**6, CostRange(cost_of(CLIP), np.inf)) == whole
 
@@ -294,9 +279,11 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
     """Each row is (task, segments, repeats), and `limit` is (token cap, cost range)."""
     cap, costs = limit
     slicing = Slicing(drop_captions=share, split_at_images=split, seed=3)
-    tokens = table([(task, document) for task, document, _ in rows])
+    tokens = tokens_table([(task, document) for task, document, _ in rows])
     repeats = [n for _, _, n in rows]
-    slices = slice_documents(light(tokens), repeats, slicing, *limit, COST, first_repeat=first)
+    slices = slice_documents(
+        light_columns(tokens), repeats, slicing, *limit, COST, first_repeat=first
+    )
     assert slices.schema == SLICES
 
     # Compute the expected slices for each repeat of each document.
@@ -351,12 +338,12 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
 @settings(max_examples=30, deadline=None)
 @given(st.lists(documents | pages, min_size=1, max_size=4))
 def test_a_slice_has_the_codes_and_text_ids_of_its_row(rows: list[list[Segment]]) -> None:
-    tokens = table(
+    tokens = tokens_table(
         [(("interleaved", "t2i", "edit")[i % 3], document) for i, document in enumerate(rows)]
     )
     slicing = Slicing(drop_captions=0.5, split_at_images=True)
     # Each row has 2 repeats. The token cap is 60, and the cost is not limited.
-    slices = slice_documents(light(tokens), 2, slicing, 60, UNLIMITED, COST)
+    slices = slice_documents(light_columns(tokens), 2, slicing, 60, UNLIMITED, COST)
     token_rows = tokens.take(slices["row"])
     whole_documents = documents_from_tokens(token_rows, slices["repeat"].to_pylist())
     for document, row in zip(whole_documents, slices.to_pylist(), strict=True):
@@ -372,7 +359,7 @@ def test_a_slice_has_the_codes_and_text_ids_of_its_row(rows: list[list[Segment]]
 
 def test_captions_are_dropped_independently_for_each_repeat() -> None:
     document: list[Segment] = [words(4), make_image(20, 2, "target", True), words(1, True)]
-    tokens = light(table([("t2i", document)] * 200))
+    tokens = light_columns(tokens_table([("t2i", document)] * 200))
     # Each of the 200 documents has 10 repeats. A slice without caption starts after segment 0.
     slices = slice_documents(tokens, 10, Slicing(seed=7), 10**6, UNLIMITED, COST)
     num_dropped = Counter(row["row"] for row in slices.to_pylist() if row["first_segment"])
@@ -393,14 +380,14 @@ def test_captions_are_dropped_independently_for_each_repeat() -> None:
 def test_segments_are_only_validated_for_rows_that_do_not_stay_whole() -> None:
     """A wrong `num_loss` is noticed if a row loses its caption or exceeds the token cap."""
     document: list[Segment] = [words(4), make_image(20, 2, "target", True)]
-    tokens = table([("t2i", document), ("text", [words(9)])])
+    tokens = tokens_table([("t2i", document), ("text", [words(9)])])
     column_index = tokens.schema.get_field_index("num_loss")
     wrong_counts = tokens.set_column(
         column_index, TOKENS.field(column_index), pa.array([2, 2], pa.int32())
     )
 
-    # `NONE` drops no captions, so both rows stay whole.
-    slices = slice_documents(wrong_counts, 1, NONE, 10**6, UNLIMITED, COST)
+    # `NO_SLICING` drops no captions, so both rows stay whole.
+    slices = slice_documents(wrong_counts, 1, NO_SLICING, 10**6, UNLIMITED, COST)
     assert slices["num_segments"].to_pylist() == [2, 1]
 
     # `ALL` drops every caption. The message names the id of row 0.
@@ -415,7 +402,7 @@ def test_segments_are_only_validated_for_rows_that_do_not_stay_whole() -> None:
 
 def test_a_failed_row_is_only_accepted_without_repeats_and_a_table_may_be_empty() -> None:
     # Row 0 has failed, so it has no segments.
-    tokens = light(table([("t2i", None), ("text", [words(3)])]))
+    tokens = light_columns(tokens_table([("t2i", None), ("text", [words(3)])]))
     # Row 0 has no repeats, and row 1 has two.
     assert slice_documents(tokens, [0, 2], ALL, 10, UNLIMITED, COST)["row"].to_pylist() == [1, 1]
     with pytest.raises(ValueError, match="has no segments"):
@@ -428,7 +415,9 @@ def test_a_failed_row_is_only_accepted_without_repeats_and_a_table_may_be_empty(
 
 def test_slices_do_not_depend_on_the_chunks_of_the_table() -> None:
     document: list[Segment] = [words(4, True), OUTPUT, words(2, True)] * 3
-    tokens = light(table([("t2i", document), ("text", [words(5)]), ("interleaved", document)]))
+    tokens = light_columns(
+        tokens_table([("t2i", document), ("text", [words(5)]), ("interleaved", document)])
+    )
     chunks = pa.concat_tables([tokens.slice(0, 1), tokens.slice(1)])
     # The arguments are the repeats, slicing, token cap, cost range and cost model.
     arguments = 2, Slicing(drop_captions=0.5, split_at_images=True), 60, UNLIMITED, COST

@@ -13,7 +13,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from nextscale.packing.packs import Packs, open_packs
 from nextscale.packing.reader import PackStream
-from tests.packing.test_reader import NUM_PACKS, write_packs
+from tests.packing.written_packs import NUM_PACKS, write_numbered_packs
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.set_vital")
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "i
 @pytest.fixture(scope="module")
 def packs(tmp_path_factory) -> Packs:
     folder = tmp_path_factory.mktemp("packs")
-    write_packs(folder)
+    write_numbered_packs(folder)
     return open_packs(str(folder))
 
 

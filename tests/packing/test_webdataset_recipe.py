@@ -17,16 +17,8 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.shards import shard_name, write_shard
 from tests.clusters.servers import install_component
+from tests.packing.guide_examples import README, read_example
 from tests.schedules import first_scales
-
-README = Path(__file__).parents[2] / "docs/guides/read-packs.md"
-
-
-def read_example(text: str) -> str:
-    """Return the example that contains a text."""
-    blocks = [block.split("```")[0] for block in README.read_text().split("```python\n")[1:]]
-    [example] = [block for block in blocks if text in block]
-    return example
 
 
 def documents_of_readme() -> Any:

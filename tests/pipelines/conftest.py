@@ -18,6 +18,8 @@ import pyarrow as pa
 import pytest
 from PIL import Image, ImageFilter
 
+import nextscale
+from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import FRAMES, TOKENS
 from nextscale.infra.sequence.segments import Segment, Text, count
 from nextscale.infra.sql import catalog
@@ -35,11 +37,12 @@ from nextscale.pipelines.mixing.checks import check_mixture
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import curate
+from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.pack.mixture import dataset_of, load_component, mixture_table
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score_source
+from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 
 HEURISTICS = default_scores()[0]
@@ -407,3 +410,32 @@ def endpoint(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, list[Any]]]
 
     with chat_server(respond) as url:
         yield url, answers
+
+
+@pytest.fixture
+def data_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+@pytest.fixture
+def photo(photos):
+    return Image.fromarray(
+        decode((photos / "coffee.png").read_bytes()).rgb
+    )  # It has 600 x 400 pixels.
+
+
+@pytest.fixture
+def curate_starter(curate_here, rows_of):
+    """Returns the starter with changes, the reason of each key, and the documents' segments."""
+
+    def run(media, changes=None):
+        if not Path("mine.yaml").exists():
+            assert main(["init", media, "data", "--offline", "--output", "mine.yaml"]) == 0
+        recipe = nextscale.load_recipe("mine.yaml", changes or {})
+        check(recipe)
+        curate_here(recipe)
+        reasons = dict(nextscale.connect(recipe).sql("SELECT key, reason FROM results").fetchall())
+        return recipe, reasons, rows_of(recipe.storage)["documents/mine"]["segments"].to_pylist()
+
+    return run

@@ -3,12 +3,15 @@
 import io
 import json
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from PIL import Image
 
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.recipes.load import build_recipe
 
 PAIRS = {"kind": "pairs", "columns": {"images": ["before", "after"]}}
@@ -76,3 +79,16 @@ LAYOUTS = {  # Each has the modality, the suffix of its tables, and the media of
         lambda n: {"before": save_png(9), "after": save_png(n), "instruction": "Mix."},
     ),
 }
+
+
+def write_parts(
+    storage: Storage, table: str, schema: pa.Schema, parts: list[list[dict[str, Any]]], key: str
+) -> TableRecord:
+    plain = pa.schema([field.remove_metadata() for field in schema])
+    written = []
+    for number, rows in enumerate(parts):
+        file = f"v-1/part-{number:05d}.parquet"
+        data = pa.Table.from_pylist(rows, schema=plain)
+        version = storage.write_part(f"{table}/{file}", data, schema, key)
+        written.append(Part(file, len(rows), version=version))
+    return TableRecord(table, table, "spec", key, tuple(written))

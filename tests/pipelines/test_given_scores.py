@@ -15,10 +15,10 @@ from nextscale.pipelines.stages.score.score import score
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 from tests.pipelines.conftest import this_process
-from tests.pipelines.test_starters import data, photo, write_video  # noqa: F401
+from tests.pipelines.tools.workspace.starter_data import write_pan
 from tests.scenes import query
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("data_folder")]
 
 # The clarity, aesthetics and motion of the clip that starts at each second.
 SCORES = {
@@ -32,12 +32,12 @@ SCORES = {
 
 
 def test_given_scores_apply_before_decoding_and_ours_judge_the_other_rows(
-    photo,  # noqa: F811
+    photo,
     siglip2,
     monkeypatch,
     capsys,
 ):
-    write_video("long", photo, 0, 12)
+    write_pan("long", photo, 0, 12)
     with open("data/clips.csv", "w", newline="") as file:
         table = csv.writer(file)
         table.writerow(["videoID", "timestamp", "clarity_score", "aesthetic_score", "motion_score"])

@@ -27,7 +27,7 @@ from nextscale.pipelines.tools.reports.explain import explain
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.reports.stats import dataset_stats
 from nextscale.pipelines.tools.workspace.init import create_recipe
-from tests.test_imports import ROOT, modules, tree
+from tests.source_modules import ROOT, modules, parse_module
 
 STARTER = """\
 media: program
@@ -176,7 +176,7 @@ def test_only_the_registry_branches_on_the_name_of_a_modality() -> None:
         for path in (*modules("pipelines"), *modules("infra"))
         # This module runs before a modality can be imported.
         if path != ROOT / "pipelines/tools/commands/extras.py"
-        for _ in conditions_on_media(tree(path))
+        for _ in conditions_on_media(parse_module(path))
     ]
     registry = "pipelines/sources/source.py"
     assert files_with_conditions == [registry], "ask `source.modality` or `recipe.modality` instead"

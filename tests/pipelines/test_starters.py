@@ -7,7 +7,6 @@ import tarfile
 import textwrap
 from pathlib import Path
 
-import av
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -18,45 +17,13 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.operators.image.borders import border_scores
-from nextscale.pipelines.run import check
 from nextscale.pipelines.tools.commands.cli import main
+from tests.pipelines.tools.workspace.starter_data import save_photo, write_pan
+
+pytestmark = pytest.mark.usefixtures("data_folder")
 
 COPY = {"name": "duplicate", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
 NO_MODELS = {"scores": [{"name": "files", "operators": ["perceptual_hash", "clarity"]}]}
-
-
-@pytest.fixture(autouse=True)
-def data(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    Path("data").mkdir()
-
-
-@pytest.fixture
-def photo(photos):
-    return Image.fromarray(
-        decode((photos / "coffee.png").read_bytes()).rgb
-    )  # It has 600 x 400 pixels.
-
-
-@pytest.fixture
-def curate(curate_here, rows_of):
-    """Returns the starter with changes, the reason of each key, and the documents' segments."""
-
-    def run(media, changes=None):
-        if not Path("mine.yaml").exists():
-            assert main(["init", media, "data", "--offline", "--output", "mine.yaml"]) == 0
-        recipe = nextscale.load_recipe("mine.yaml", changes or {})
-        check(recipe)
-        curate_here(recipe)
-        reasons = dict(nextscale.connect(recipe).sql("SELECT key, reason FROM results").fetchall())
-        return recipe, reasons, rows_of(recipe.storage)["documents/mine"]["segments"].to_pylist()
-
-    return run
-
-
-def save(name, image, caption="A cup of coffee.", quality=92, **metadata):
-    image.save(f"data/{name}.jpg", quality=quality)
-    Path(f"data/{name}.json").write_text(json.dumps({"caption": caption, **metadata}))
 
 
 def images_of(segments):
@@ -70,16 +37,18 @@ def images_of(segments):
         {"name": "quality", "top": 0.5, "by": "bytes_per_pixel"},
     ],
 )
-def test_a_larger_copy_that_a_rule_rejects_does_not_remove_the_original(curate, photo, rule):
-    save("original", photo)
-    save("larger", photo.resize((660, 440)), quality=20)
+def test_a_larger_copy_that_a_rule_rejects_does_not_remove_the_original(
+    curate_starter, photo, rule
+):
+    save_photo("original", photo)
+    save_photo("larger", photo.resize((660, 440)), quality=20)
 
     # Without a quality rule, the larger file is kept (None).
-    _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY]})
+    _, reasons, _ = curate_starter("images", NO_MODELS | {"decide.rules": [COPY]})
     assert reasons == {"original.jpg": "duplicate", "larger.jpg": None}
 
     # The quality rule rejects the heavily compressed file, so the original is kept instead.
-    _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY, rule]})
+    _, reasons, _ = curate_starter("images", NO_MODELS | {"decide.rules": [COPY, rule]})
     assert reasons == {"original.jpg": None, "larger.jpg": "duplicate"}
 
 
@@ -100,30 +69,32 @@ def templates(photo):
         yield colour[1:], product
 
 
-def test_images_of_one_template_are_not_duplicates_but_their_copies_are(curate, photo):
+def test_images_of_one_template_are_not_duplicates_but_their_copies_are(curate_starter, photo):
     # Write three memes, three pages and three products, each with a smaller copy.
     for name, image in templates(photo):
-        save(name, image)
-        save(
+        save_photo(name, image)
+        save_photo(
             f"{name}-copy", image.resize((image.width * 3 // 4, image.height * 3 // 4)), quality=50
         )
     changes = NO_MODELS | {"decide.rules": [COPY], "duplicates.perceptual.radius": 8}
-    _, reasons, _ = curate("images", changes)
+    _, reasons, _ = curate_starter("images", changes)
     assert reasons == {key: "duplicate" if "copy" in key else None for key in reasons}
     # With hashes alone, only one image of each of the three templates is kept.
-    _, reasons, _ = curate("images", changes | {"duplicates.perceptual.max_difference": None})
+    _, reasons, _ = curate_starter(
+        "images", changes | {"duplicates.perceptual.max_difference": None}
+    )
     assert [*reasons.values()].count(None) == 3
 
 
-def test_all_copies_of_a_placeholder_image_with_many_captions_are_rejected(curate, photo):
+def test_all_copies_of_a_placeholder_image_with_many_captions_are_rejected(curate_starter, photo):
     # Both images have three copies. Only the copies of the notice have different captions.
     for number in range(3):
-        save(
+        save_photo(
             f"notice{number}", ImageOps.flip(photo), f"A lost image, number {number}.", 90 + number
         )
-        save(f"popular{number}", photo, quality=90 + number)
+        save_photo(f"popular{number}", photo, quality=90 + number)
     rules = [{"name": "notice", "keep": "perceptual_group_captions < 3"}, COPY]
-    recipe, reasons, _ = curate("images", NO_MODELS | {"decide.rules": rules})
+    recipe, reasons, _ = curate_starter("images", NO_MODELS | {"decide.rules": rules})
     # All three notices, which sort first, are rejected. One copy of the popular image is kept.
     assert [reasons[key] for key in sorted(reasons)][:3] == ["notice"] * 3
     assert [key[:7] for key, reason in reasons.items() if reason is None] == ["popular"]
@@ -133,13 +104,13 @@ def test_all_copies_of_a_placeholder_image_with_many_captions_are_rejected(curat
 
 
 @pytest.mark.integration
-def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
+def test_padding_is_cropped_and_enlarged_images_are_small(curate_starter, photo):
     # img2dataset pads images in this way.
-    save("padded", ImageOps.pad(photo, (900, 900), color="white"))
+    save_photo("padded", ImageOps.pad(photo, (900, 900), color="white"))
     enlarged = ImageOps.flip(photo)
     # The metadata show that this image originally had only 150 x 100 pixels.
-    save("enlarged", enlarged, original_width=150, original_height=100)
-    recipe, reasons, [segments] = curate("images")
+    save_photo("enlarged", enlarged, original_width=150, original_height=100)
+    recipe, reasons, [segments] = curate_starter("images")
     assert reasons == {"padded.jpg": None, "enlarged.jpg": "small"}
     [image] = images_of(segments)
     # This is the size at level 256 for the photograph's ratio of 3:2, and not a square.
@@ -151,25 +122,25 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
 
 
-def test_reasoning_comes_between_the_prompt_and_the_image_and_has_loss(curate, photo):
-    save("cup", photo, "What Italians drink.", why="That is espresso.")
+def test_reasoning_comes_between_the_prompt_and_the_image_and_has_loss(curate_starter, photo):
+    save_photo("cup", photo, "What Italians drink.", why="That is espresso.")
     changes = NO_MODELS | {"decide.rules": []}
 
     # A template without the prefix `metadata.` and a misspelt field are both refused.
     with pytest.raises(ConfigError, match=r"write \{metadata.why\}"):
-        curate("images", changes | {"documents.reasoning": ["{why}"]})
+        curate_starter("images", changes | {"documents.reasoning": ["{why}"]})
     with pytest.raises(ConfigError, match=r"no `metadata\.wyh`: choose one of why"):
-        curate("images", changes | {"documents.reasoning": ["{metadata.wyh}"]})
+        curate_starter("images", changes | {"documents.reasoning": ["{metadata.wyh}"]})
 
     # Each segment is shown as its text and whether it has loss. The image has no text.
-    *_, [segments] = curate("images", changes | {"documents.reasoning": ["{metadata.why}"]})
+    *_, [segments] = curate_starter("images", changes | {"documents.reasoning": ["{metadata.why}"]})
     texts = [(segment["text"], segment["loss"]) for segment in segments]
     assert texts == [("What Italians drink.", False), ("That is espresso.", True), (None, True)]
 
 
 @pytest.mark.integration
 def test_encoded_commoncatalog_titles_are_dropped_and_another_column_is_suggested(
-    curate, photo, capsys
+    curate_starter, photo, capsys
 ):
     file = io.BytesIO()
     photo.save(file, "JPEG")
@@ -182,25 +153,15 @@ def test_encoded_commoncatalog_titles_are_dropped_and_another_column_is_suggeste
     changes = NO_MODELS | {"decide.rules": []}
 
     # The URL-encoded caption is dropped, so the document has only the image.
-    *_, [segments] = curate("images", changes)
+    *_, [segments] = curate_starter("images", changes)
     assert [segment["kind"] for segment in segments] == ["image"]
     assert "other texts: blip2_caption" in capsys.readouterr().out
 
     # The suggested column gives the document a caption.
-    *_, [segments] = curate("images", changes | {"sources.mine.caption_column": "blip2_caption"})
+    *_, [segments] = curate_starter(
+        "images", changes | {"sources.mine.caption_column": "blip2_caption"}
+    )
     assert segments[0]["text"] == "a cup of coffee"
-
-
-def write_video(name, photo, start_s, end_s, bar=0):
-    """Write a pan. The brightness of its top left corner is ten times the time in seconds."""
-    with av.open(f"data/{name}.mp4", "w") as video:
-        stream = video.add_stream("libx264", rate=4, width=384, height=256 + 2 * bar)
-        for number in range(4 * start_s, 4 * end_s):
-            frame = photo.resize((1200, 800)).crop((8 * number, 300, 8 * number + 384, 556))
-            frame.paste((round(2.5 * number),) * 3, (0, 0, 64, 64))
-            frame = ImageOps.expand(frame, (0, bar))
-            video.mux(stream.encode(av.VideoFrame.from_image(frame)))
-        video.mux(stream.encode())
 
 
 def time_s(rgb):
@@ -211,7 +172,7 @@ def time_s(rgb):
 @pytest.mark.parametrize("shots", [None, {}])
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
-    curate, photo, is_cut, shots
+    curate_starter, photo, is_cut, shots
 ):
     spans = [(2, 8), (12, 16)]
     with open("data/Koala_36M_1.csv", "w", newline="") as file:
@@ -222,10 +183,10 @@ def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
         csv.writer(file).writerows([("videoID", "timestamp", "caption"), *rows])
     # Write either one file per span, or one whole video of 18 s. All have black bars.
     for name, span in zip(["ab_0", "ab_1"], spans, strict=True) if is_cut else [("ab", (0, 18))]:
-        write_video(name, photo, *span, bar=48)
+        write_pan(name, photo, *span, bar=48)
     changes = {"clips.shots": shots, "scores": [{"name": "s", "operators": ["clarity"]}]}
     changes |= {"duplicates": None, "decide.rules": [], "frames.flow.method": "dis"}
-    recipe, _, documents = curate("videos", changes)
+    recipe, _, documents = curate_starter("videos", changes)
     frames = [images_of(segments) for segments in documents]
     # The corner of a frame shows its time in the whole video. Each document starts with its span.
     times_s = sorted([*map(time_s, clip)] for clip in frames)
@@ -240,8 +201,8 @@ def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
 
 
 @pytest.mark.parametrize("encode", [list, lambda values: json.dumps(values).encode()])
-def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate, photo, encode):
-    write_video("ab", photo, 0, 6)
+def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate_starter, photo, encode):
+    write_pan("ab", photo, 0, 6)
     text = (
         "After I have fed the cat, I make a small cup of strong coffee and drink it at the table."
     )
@@ -252,14 +213,16 @@ def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate, photo, enco
         "texts": encode([None, text] * 2),
     }
     pq.write_table(pa.Table.from_pylist([row]), "data/shard_0.parquet")
-    *_, [segments] = curate("videos", {"scores.pages.operators": ["web_text", "web_images"]})
+    *_, [segments] = curate_starter(
+        "videos", {"scores.pages.operators": ["web_text", "web_images"]}
+    )
     assert [segment["text"] for segment in segments] == [None, text] * 2
     # `time_s` reads a frame's time from the brightness of its corner.
     assert [*map(time_s, images_of(segments))] == [1, 5]
 
 
 def test_init_chooses_the_source_kind_with_the_most_bytes(photo):
-    save("0", photo)
+    save_photo("0", photo)
     # The folder has one tar with a large image, and two loose but tiny images.
     with tarfile.open("data/0.tar.gz", "w:gz") as tar:
         for name in "0.jpg", "0.json":

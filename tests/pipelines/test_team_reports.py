@@ -17,7 +17,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
-from tests.pipelines.sources.test_pair_formats import A, B, C, lines, parquet
+from tests.pipelines.sources.source_files import IMAGE_A, IMAGE_B, IMAGE_C, jsonl, parquet
 
 KEPT = "SELECT key FROM results WHERE status = 'kept'"
 
@@ -93,7 +93,7 @@ def test_a_retry_asks_only_for_the_answers_that_fail_a_check(monkeypatch):
 @pytest.mark.parametrize("kind", ["parquet", "jsonl"])
 def test_a_list_of_instructions_is_a_session_and_keeps_its_other_wordings(kind):
     steps = [["Make it darker", "Darken it"], ["Make it brighter", "Brighten it"]]
-    files = {"a.png": A, "b.png": B, "c.png": C}
+    files = {"a.png": IMAGE_A, "b.png": IMAGE_B, "c.png": IMAGE_C}
     images = list(files.values() if kind == "parquet" else files)
     rows = [
         {"image_list": images, "instruction_list": steps},
@@ -102,7 +102,7 @@ def test_a_list_of_instructions_is_a_session_and_keeps_its_other_wordings(kind):
     ]
     Path("edits").mkdir()
     for name, data in (
-        files | {f"0.{kind}": (parquet if kind == "parquet" else lines)(*rows)}
+        files | {f"0.{kind}": (parquet if kind == "parquet" else jsonl)(*rows)}
     ).items():
         Path("edits", name).write_bytes(data)
     command("curate", save_recipe("edits", kind, {"format": "echo4o"}, media="pair"))

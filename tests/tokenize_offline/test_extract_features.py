@@ -13,7 +13,7 @@ from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.status import status
 from nextscale.pipelines.tools.workspace.verify import verify_packs
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from tests.pipelines.tools.workspace.forget.test_places import MODALITIES, add_image, write_recipe
+from tests.pipelines.modality_files import MODALITIES, add_image, write_recipe
 
 
 @pytest.fixture(autouse=True)

@@ -12,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import list_checkpoints
 from nextscale.trainer.train import train
 from tests.processes import run_code
+from tests.trainer.killed_training import KILLED_TRAINING, assert_equal_checkpoints
 
 
 @pytest.mark.integration
@@ -72,57 +73,13 @@ def test_one_changed_weight_stops_a_resume_and_an_export(
         train(replace(config, steps=2))
 
 
-KILLED = """
-import io, os, signal, subprocess, sys, time
-from pathlib import Path
-import torch
-from nextscale.infra.config import load
-from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.train import train
-
-recipe, moment = sys.argv[1:]
-
-def die(*_):
-    os.kill(os.getpid(), signal.SIGKILL)
-
-def after_step_5(entry, steps):
-    if moment == "after a step" and entry.step == 5:
-        die()
-
-def half_of_the_last(state, path, *given, **options):
-    if "step-00000004" in str(path) and "optim_states" in str(path):
-        buffer = io.BytesIO()
-        save(state, buffer)
-        Path(path).write_bytes(buffer.getvalue()[: buffer.tell() // 2])
-        die()
-    return save(state, path, *given, **options)
-
-def half_converted(command, **_):
-    # The conversion starts other processes. Kill all of them after the first file.
-    conversion = subprocess.Popen(command, start_new_session=True)
-    [folder] = [Path(word) for word in command if "/.universal." in word]
-    while not list(folder.rglob("fp32.pt")):
-        assert conversion.poll() is None
-        time.sleep(0.002)
-    os.killpg(conversion.pid, signal.SIGKILL)
-    die()
-
-save = torch.save
-if moment == "in a file of DeepSpeed's":
-    torch.save = half_of_the_last
-elif moment == "in a conversion":
-    subprocess.run = half_converted
-train(load(TrainConfig, recipe), after_step_5)
-"""
-
-
 @pytest.fixture
 def killed(write_recipe, tmp_path):
     """Starts a run in a process that kills itself at the given moment."""
 
     def run(config, moment: str) -> None:
         recipe = write_recipe(config, tmp_path / "killed.yaml")
-        run_code(KILLED, recipe, moment, exit_code=-9)
+        run_code(KILLED_TRAINING, recipe, moment, exit_code=-9)
 
     return run
 
@@ -165,7 +122,7 @@ def test_a_killed_and_resumed_run_equals_an_uninterrupted_run_bit_for_bit(
     resumed = train(config)
     assert (resumed.resumed_from, expected.resumed_from) == (resumed_from, 0)
     assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
-    assert_equal(resumed.checkpoint, expected.checkpoint)
+    assert_equal_checkpoints(resumed.checkpoint, expected.checkpoint)
     names = [path.name for path in sorted(checkpoints.iterdir())]
     # By default, the two newest checkpoints are kept.
     assert names == ["step-00000008", "step-00000009"]
@@ -182,7 +139,7 @@ def test_sigterm_ends_a_run_with_a_checkpoint(uninterrupted, log_of, tmp_path):
     # The signal arrives after step 4, and the run stops at the end of the next step.
     assert resumed.resumed_from == 5
     assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
-    assert_equal(resumed.checkpoint, expected.checkpoint)
+    assert_equal_checkpoints(resumed.checkpoint, expected.checkpoint)
 
 
 SIGTERM_TO_ALL = """
@@ -220,7 +177,7 @@ def test_sigterm_to_the_whole_process_group_ends_a_run_with_a_checkpoint(
     resumed = train(config)
     # The signal arrives after step 4, and the run stops at the end of the next step.
     assert resumed.resumed_from == 5
-    assert_equal(resumed.checkpoint, expected.checkpoint)
+    assert_equal_checkpoints(resumed.checkpoint, expected.checkpoint)
 
 
 OUTAGE = """
@@ -264,7 +221,7 @@ def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, l
     assert output.count("(ConnectionError: no route). Step 3 has a checkpoint") == 2
     uninterrupted_config = replace(config, output=config.output + "-whole")
     assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
-    assert_equal(
+    assert_equal_checkpoints(
         *(Path(run.output) / "checkpoints/step-00000006" for run in (config, uninterrupted_config))
     )
 
@@ -274,7 +231,9 @@ def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, 
     """A run of two ranks resumes on one rank, which converts its checkpoint."""
     two_rank_config = replace(config, micro_batches=1)
     # With the moment "never", the script completes all 6 steps.
-    run_code(KILLED, write_recipe(two_rank_config, tmp_path / "two.yaml"), "never", num_ranks=2)
+    run_code(
+        KILLED_TRAINING, write_recipe(two_rank_config, tmp_path / "two.yaml"), "never", num_ranks=2
+    )
     runs = [
         replace(two_rank_config, micro_batches=2, steps=8, output=str(tmp_path / name))
         for name in ("killed", "not")
@@ -293,25 +252,4 @@ def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, 
     resumed, expected = map(train, runs)
     assert (resumed.resumed_from, expected.resumed_from) == (6, 6)
     assert log_of(runs[0], timed=False) == log_of(runs[1], timed=False)
-    assert_equal(resumed.checkpoint, expected.checkpoint)
-
-
-def assert_equal(ours: Path, theirs: Path) -> None:
-    """Compare parameters, optimizer states and random states, bit for bit."""
-    names = sorted(path.name for path in (ours / "engine").glob("*.pt"))
-    assert names == sorted(path.name for path in (theirs / "engine").glob("*.pt"))
-    for name in names:
-        our_tensors, their_tensors = (
-            list(tensors(torch.load(folder / "engine" / name, weights_only=False)))
-            for folder in (ours, theirs)
-        )
-        assert len(our_tensors) == len(their_tensors) > 0
-        assert all(map(torch.equal, our_tensors, their_tensors))
-
-
-def tensors(tree):
-    if isinstance(tree, torch.Tensor):
-        yield tree
-    elif isinstance(tree, dict | list | tuple):
-        for value in tree.values() if isinstance(tree, dict) else tree:
-            yield from tensors(value)
+    assert_equal_checkpoints(resumed.checkpoint, expected.checkpoint)

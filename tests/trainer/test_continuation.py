@@ -21,7 +21,7 @@ from nextscale.trainer.export import export
 from nextscale.trainer.train import train
 from tests.processes import run_code
 from tests.trainer.conftest import TEXT_SIZE, _write_packs
-from tests.trainer.test_checkpoint import KILLED, assert_equal
+from tests.trainer.killed_training import KILLED_TRAINING, assert_equal_checkpoints
 
 RESULTS = ("step", "packs_consumed", "num_tokens", "loss", "gradient_norm", "learning_rate")
 
@@ -91,7 +91,7 @@ def test_two_runs_equal_one_run_on_all_their_packs_bit_for_bit(first, second, wh
     result = train(second)
     assert (result.resumed_from, result.steps, result.packs_consumed) == (3, 7, 6 + 8)
     assert results_of(first) + results_of(second) == results_of(whole)
-    assert_equal(result.checkpoint, checkpoint_of(whole, 7))
+    assert_equal_checkpoints(result.checkpoint, checkpoint_of(whole, 7))
 
 
 def test_a_fresh_optimizer_takes_another_step(second, whole, log_of, tmp_path):
@@ -131,13 +131,13 @@ def test_a_killed_continuation_resumes_without_the_earlier_checkpoint(
     earlier = shutil.copytree(second.continue_from, tmp_path / "earlier")
     second = replace(second, continue_from=str(earlier))
     recipe = write_recipe(second, tmp_path / "second.yaml")
-    run_code(KILLED, recipe, "after a step", exit_code=-9)  # The kill comes after step 5.
+    run_code(KILLED_TRAINING, recipe, "after a step", exit_code=-9)  # The kill comes after step 5.
     shutil.rmtree(earlier)
 
     result = train(second)
     assert result.resumed_from == 4
     assert results_of(second) == results_of(whole)[3:]
-    assert_equal(result.checkpoint, checkpoint_of(whole, 7))
+    assert_equal_checkpoints(result.checkpoint, checkpoint_of(whole, 7))
     assert len(read_trainings(result.checkpoint)) == 2
 
 
@@ -148,7 +148,7 @@ def test_a_run_continues_on_another_number_of_ranks(
     # The conversion writes into the checkpoint, which other tests also use.
     earlier = shutil.copytree(second.continue_from, tmp_path / "earlier")
     second = replace(second, continue_from=str(earlier), micro_batches=1)
-    run_code(KILLED, write_recipe(second, tmp_path / "second.yaml"), "never", num_ranks=2)
+    run_code(KILLED_TRAINING, write_recipe(second, tmp_path / "second.yaml"), "never", num_ranks=2)
     np.testing.assert_allclose(results_of(second), results_of(whole)[3:], rtol=1e-5)
 
 

@@ -15,8 +15,8 @@ from nextscale.packing.shards import shard_name
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.intact import check_packs
 from nextscale.trainer.train import train
+from tests.packing.written_packs import write_shards
 from tests.processes import run_code
-from tests.trainer.test_train import write_shards
 
 
 def damage(folder: str, pack: int) -> None:

@@ -1,23 +1,18 @@
 """The log entry of a step: losses by modality, scale, task and source."""
 
-from collections import Counter
-from dataclasses import replace
-from unittest.mock import patch
-
 import numpy as np
 import pytest
 import torch
-from torch import distributed
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.tables.traces import TracedDocument
-from nextscale.infra.training.distributed import Ranks, join_ranks
+from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.loss import TokenLoss
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer import log
 from tests.processes import run_code
 from tests.schedules import first_scales
 from tests.simulated_gpu import simulate_gpu
+from tests.trainer.labelled_totals import labelled_totals
 
 ALONE = Ranks(0, 1, torch.device("cpu"))
 
@@ -109,23 +104,11 @@ def test_a_modality_that_is_absent_has_no_loss():
     assert _log(totals).vision_loss is None
 
 
-def _labelled_totals(labels, shared_labels, device="cpu"):
-    """Return the totals of a document for each label, whose loss is the length of its source."""
-    documents = [[Text(np.arange(3))] for _ in labels]
-    pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 1.0, labels=labels)
-    pack = replace(pack, documents=(TracedDocument("id", 0, False),) * len(labels))
-    cost = torch.tensor([float(len(source)) for _, source in labels])[pack.loss_document]
-    totals = log.StepTotals(torch.device(device), shared_labels)
-    cost = cost.to(device)
-    totals.add(pack.to(torch.device(device)), TokenLoss(cost.sum(), cost, cost > 1))
-    return totals
-
-
 def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
     # There are ten sources, named "a", "aa" and so on.
     labels = [("t2i", "a" * length) for length in range(1, 11)]
     with simulate_gpu() as transfers:
-        totals = _labelled_totals(labels * 5, list(labels), "cuda")
+        totals = labelled_totals(labels * 5, list(labels), "cuda")
         norm = torch.full((), 1.5, device="cuda")
         assert transfers.num_waits == 0
         # The gradient norm and a flag are summed in the same transfer, and returned as numbers.
@@ -138,35 +121,9 @@ def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
     assert transfers.bytes_to_host < 2000
 
 
-def log_on_two_ranks():
-    """Both ranks know other labels at first. Only steps with a new label may gather objects."""
-    # Each step lists the sources of both ranks, and whether any of them is new.
-    steps = [
-        (["bb", "a"], ["ccc", "bb"], True),
-        (["ccc"], ["a", "a"], False),
-        (["a"], ["dddd", "bb"], True),
-        (["dddd"], ["dddd"], False),
-    ]
-    shared_labels = []
-    with join_ranks("cpu") as ranks:
-        for *sources, has_new_label in steps:
-            totals = _labelled_totals([("t2i", s) for s in sources[ranks.rank]], shared_labels)
-            with (
-                patch("torch.distributed.all_reduce", wraps=distributed.all_reduce) as reduce,
-                patch(
-                    "torch.distributed.all_gather_object", wraps=distributed.all_gather_object
-                ) as gather,
-            ):
-                assert totals.reduce(ranks, ranks.rank == 1) == [1]
-            assert (reduce.call_count, gather.call_count) == (1, has_new_label)
-            counts = Counter(sources[0] + sources[1])
-            assert totals.losses()["sources"] == {
-                name: log.GroupMetrics(2 * count, len(name), len(name) > 1)
-                for name, count in counts.items()
-            }
-
-
 @pytest.mark.integration
 def test_ranks_with_different_labels_use_one_all_reduce():
     # `log_on_two_ranks` asserts one all-reduce per step, and an all-gather only for a new label.
-    run_code("from tests.trainer.test_log import log_on_two_ranks as run; run()", num_ranks=2)
+    run_code(
+        "from tests.trainer.labelled_totals import log_on_two_ranks as run; run()", num_ranks=2
+    )

@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 import torch
 from torch.utils.flop_counter import FlopCounterMode
@@ -18,19 +16,17 @@ from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.sequence.layout import Text
 from nextscale.packing import codebook
-from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, open_packs, read_pack
 from nextscale.packing.reader import PackStream
-from nextscale.packing.shards import write_shard
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import Trainer, train
+from tests.packing.written_packs import write_shards
 from tests.trainer.conftest import write_latent_codebook
 
-NO_COST = Coefficients(1.0, 0.0, 0.0)
 # `write_packs` uses these sizes.
 SCALES = 4
 NUM_CODES = 40
@@ -295,17 +291,6 @@ def test_a_run_does_not_resume_with_another_model_or_other_packs(config, write_p
         (other_packs / "packs.json").write_text(json.dumps(metadata | {key: "id-b"}))
         with pytest.raises(ConfigError, match=rf"has {name} {metadata[key]}, this run has id-b"):
             train(replace(config, packs=str(other_packs)))
-
-
-def write_shards(config, shards):
-    """Replace the packs by these documents of each pack, by shard."""
-    index = []
-    number = 0
-    for name, contents in shards.items():
-        with (Path(config.packs) / name).open("wb") as file:
-            index.append(write_shard(file, name, enumerate(contents, number), NO_COST))
-        number += len(contents)
-    pq.write_table(pa.concat_tables(index), Path(config.packs) / "index.parquet")
 
 
 def test_a_restricted_vocabulary_rejects_appended_packs_with_new_text_ids(config):

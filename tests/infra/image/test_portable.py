@@ -3,18 +3,24 @@
 import io
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from PIL import Image, ImageCms, PngImagePlugin
 
 from nextscale.infra.image import decoding, portable
 from nextscale.operators.image.original_image import OriginalImage
+from tests.hostile_images import Corpus, write_corpus
 from tests.infra.image.plain_loaders import differences_in_trainer
-from tests.infra.image.test_repair import chunk, encode
-from tests.pipelines.stages.score.test_hostile_images import corpus  # noqa: F401
+from tests.sample_images import encode, png_chunk
 
 SECRET = b"52.52N 13.40E"
 SRGB = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+
+
+@pytest.fixture(scope="module")
+def corpus(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Corpus:
+    return write_corpus(photos, tmp_path_factory.mktemp("hostile") / "images")
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +29,7 @@ def coffee(photos):
 
 
 @pytest.mark.integration
-def test_pillow_and_opencv_decode_portable_copies_of_unusual_files_as_we_do(corpus, tmp_path):  # noqa: F811
+def test_pillow_and_opencv_decode_portable_copies_of_unusual_files_as_we_do(corpus, tmp_path):
     names = (name for name in corpus.expected if not name.startswith(("deep", "long", "names")))
     files = ((name.replace("/", "_"), (corpus.folder / name).read_bytes()) for name in names)
     num_decoded, differences = differences_in_trainer(files, tmp_path)
@@ -87,7 +93,7 @@ def test_pngs_only_lose_their_metadata(coffee, mode):
     texts.add_itxt("XML:com.adobe.xmp", SECRET.decode(), zip=True)
     data = encode(coffee.convert(mode), "PNG", pnginfo=texts, exif=private_exif())
     # Add a private chunk before the 12 bytes of the end chunk, and more data after them.
-    data = data[:-12] + chunk(b"prVt", SECRET) + data[-12:] + SECRET
+    data = data[:-12] + png_chunk(b"prVt", SECRET) + data[-12:] + SECRET
     assert portable.copy_portable(data).data == encode(coffee.convert(mode), "PNG")
 
 

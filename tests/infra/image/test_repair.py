@@ -11,17 +11,7 @@ import pytest
 from PIL import Image, UnidentifiedImageError
 
 from nextscale.infra.image.pixels import DecodeError, decode
-
-
-def encode(image: Image.Image, format_: str, **options: Any) -> bytes:
-    buffer = io.BytesIO()
-    image.save(buffer, format_, **options)
-    return buffer.getvalue()
-
-
-def chunk(name: bytes, content: bytes, wrong: int = 0) -> bytes:
-    crc = zlib.crc32(name + content) ^ wrong
-    return len(content).to_bytes(4, "big") + name + content + crc.to_bytes(4, "big")
+from tests.sample_images import encode, png_chunk
 
 
 @pytest.fixture(scope="module")
@@ -37,18 +27,18 @@ def test_a_png_with_huge_or_damaged_metadata_keeps_its_pixels(coffee: Image.Imag
     noise = zlib.compress(np.random.default_rng(0).bytes(1_100_000))
     # The sequence number 7 is invalid, because the first one must be 0.
     control = struct.pack(">5I2H2B", 7, *coffee.size, 0, 0, 1, 1, 0, 0)
-    animation = chunk(b"acTL", struct.pack(">2I", 2, 0)) + chunk(b"fcTL", control)
+    animation = png_chunk(b"acTL", struct.pack(">2I", 2, 0)) + png_chunk(b"fcTL", control)
     # Each case is an extra chunk and the repairs to be reported. `wrong` corrupts the checksum.
     cases: list[tuple[bytes, tuple[str, ...]]] = [
-        (chunk(b"zTXt", b"workflow\0\0" + text), ()),
-        (chunk(b"iTXt", b"workflow\0\1\0\0\0" + text), ()),
-        (chunk(b"iCCP", b"scanner\0\0" + noise), ("colour_profile",)),
-        (chunk(b"iCCP", b"bomb\0\0" + text), ("colour_profile",)),
+        (png_chunk(b"zTXt", b"workflow\0\0" + text), ()),
+        (png_chunk(b"iTXt", b"workflow\0\1\0\0\0" + text), ()),
+        (png_chunk(b"iCCP", b"scanner\0\0" + noise), ("colour_profile",)),
+        (png_chunk(b"iCCP", b"bomb\0\0" + text), ("colour_profile",)),
         (animation, ("animation",)),
-        (chunk(b"tEXt", b"Comment\0hello", wrong=1), ("checksum",)),
-        (chunk(b"pHYs", bytes(9), wrong=1), ("checksum",)),
-        (chunk(b"tIME", b"", wrong=9), ("checksum",)),
-        (chunk(b"gAMA", b"\1"), ("checksum",)),  # This chunk is too short.
+        (png_chunk(b"tEXt", b"Comment\0hello", wrong=1), ("checksum",)),
+        (png_chunk(b"pHYs", bytes(9), wrong=1), ("checksum",)),
+        (png_chunk(b"tIME", b"", wrong=9), ("checksum",)),
+        (png_chunk(b"gAMA", b"\1"), ("checksum",)),  # This chunk is too short.
     ]
     for extra_chunk, repaired in cases:
         # The chunk is inserted after the header (33 bytes), or before the end chunk (12 bytes).

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from nextscale.infra.tables.names import Tables, parse_table
-from tests.test_imports import PRODUCT, ROOT, tree
+from tests.source_modules import PRODUCT, ROOT, parse_module
 
 # This matches the start of a path, but not a unit such as tokens/s or a sentence.
 WRITTEN_OUT = re.compile(rf"\^?/?({'|'.join(Tables)})/(?!s\b)\S*")
@@ -53,6 +53,6 @@ def test_the_product_does_not_hard_code_table_paths() -> None:
         f"{path.relative_to(ROOT)}:{line}"
         for path in PRODUCT
         if str(path.relative_to(ROOT)) not in WRITE_TAGS
-        for line in written_out(tree(path))
+        for line in written_out(parse_module(path))
     ]
     assert not violations, "use `Tables` and `parse_table` of infra/tables/names.py"

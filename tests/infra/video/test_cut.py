@@ -15,7 +15,7 @@ from nextscale.infra.video.decode import read_frames
 from nextscale.infra.video.decoder import VideoStream
 from nextscale.infra.video.file import VideoFile
 from tests.clips import image, number_of, remux, write_clip, write_images
-from tests.infra.video.test_fields import SPEED, write_bar
+from tests.synthetic_videos import BAR_SPEED, write_bar
 
 SIZE = 160, 96
 RATE = Fraction(25)
@@ -171,7 +171,7 @@ def test_odd_sizes_become_even_and_changing_sizes_lose_no_frames(tmp_path: Path)
 
 def test_fields_are_deinterlaced(tmp_path: Path) -> None:
     # The clip has a moving bar in its upper 96 rows, and is not marked as interlaced.
-    write_bar(tmp_path / "a.mpg", False, SPEED)
+    write_bar(tmp_path / "a.mpg", False, BAR_SPEED)
     # Take these rows of the third frame, without a margin of 4 rows.
     grey = read(cut(tmp_path / "a.mpg"))[2][4:92].mean(2)
     # The bar is vertical, so neighbouring rows are equal unless the fields form a comb.

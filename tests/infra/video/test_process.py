@@ -16,16 +16,13 @@ import pytest
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.video.process import MAX_RESIDENT, VideoProcess, worker_process
+from tests.infra.video.child_tasks import hang_in_c, pid
 
 
 @pytest.fixture(scope="module")
 def process() -> Iterator[VideoProcess]:
     with VideoProcess() as video_process:
         yield video_process
-
-
-def pid() -> int:
-    return os.getpid()
 
 
 def double(pixels: np.ndarray) -> np.ndarray:
@@ -35,11 +32,6 @@ def double(pixels: np.ndarray) -> np.ndarray:
 def hang_in_python() -> None:
     while True:
         time.sleep(3600)
-
-
-def hang_in_c() -> None:
-    """Hang like a library that never releases the GIL."""
-    ctypes.PyDLL(None).sleep(3600)
 
 
 def segfault() -> None:
@@ -153,13 +145,14 @@ def test_the_child_dies_with_its_parent(tmp_path: Path, task: str) -> None:
     """The parent is killed without a chance to clean up, while its child is idle or hangs."""
     pid_file = tmp_path / "child"
     code = (
-        "import pathlib, sys\n"
-        f"sys.path[:0] = {[str(Path(__file__).parent), *sys.path]!r}\n"
-        "import test_process as here\n"
-        "process = here.VideoProcess()\n"
-        f"pathlib.Path({str(pid_file)!r}).write_text(str(process.call(here.pid)))\n"
-        f"process.call(here.{task})\n"
-        "here.time.sleep(3600)\n"
+        "import pathlib, sys, time\n"
+        f"sys.path[:0] = {sys.path!r}\n"
+        "from nextscale.infra.video.process import VideoProcess\n"
+        "from tests.infra.video import child_tasks\n"
+        "process = VideoProcess()\n"
+        f"pathlib.Path({str(pid_file)!r}).write_text(str(process.call(child_tasks.pid)))\n"
+        f"process.call(child_tasks.{task})\n"
+        "time.sleep(3600)\n"
     )
     parent = subprocess.Popen([sys.executable, "-c", code])
     try:

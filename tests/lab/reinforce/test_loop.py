@@ -18,7 +18,7 @@ from nextscale.lab.sampling.sampler import Sampling, sample_images
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.train import train
-from tests.lab.sampling.test_sampler import whole_logits
+from tests.lab.sampling.tiny_decoders import whole_logits
 from tests.processes import run_code
 from tests.schedules import first_scales
 

@@ -10,6 +10,7 @@ from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.sampling.sampler import Sampling, draw, sample_images, sample_texts
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.model import Decoder
+from tests.lab.sampling.tiny_decoders import whole_logits
 from tests.schedules import first_scales
 
 PROMPT = [Text(np.array([3, 1, 4, 1, 5]))]
@@ -29,16 +30,6 @@ STORY = [
     *PROMPT, _image(33, 5, "target", 6), Text(np.array([2, 7])), _image(3, 3, "condition", 5),
     Text(np.array([9])),
 ]  # fmt: skip
-
-
-def whole_logits(model, prompt, schedule, codes):
-    """[N, num_codes] of the positions that predict the image's codes, in one forward pass."""
-    image = Image(schedule, codes, codes)
-    sequence = layout([[*prompt, image]], model.vocabulary)
-    with torch.inference_mode():
-        logits = model.logits(sequence_tensors(sequence, 0.9))
-    start = sequence.images[-1].start
-    return logits[start : start + len(codes), model.vocabulary.first_code :]
 
 
 @pytest.mark.parametrize(

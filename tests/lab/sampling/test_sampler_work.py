@@ -7,31 +7,13 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.networks.calibration import read_calibration
-from nextscale.infra.networks.latent_codebook import LatentCodebook
-from nextscale.infra.sequence.layout import Text, Vocabulary
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.sampling import sampler as sampling
 from nextscale.lab.sampling.sampler import Sampling, sample_images, sample_texts
-from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
-from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.model import Decoder
-from tests.lab.sampling.test_sampler import whole_logits
+from tests.lab.sampling.tiny_decoders import PROMPTS, make_model, whole_logits
 from tests.simulated_gpu import simulate_gpu
 
-CONFIG = ModelConfig(16, 16, 1, 2, 1, head_dim=8, init_std=0.3)
-PROMPTS = [[Text(np.arange(length))] for length in (3, 5, 2)]
 SMALL = PAPER.nearest(1, 1, 64)
-
-
-def make_model(head):
-    torch.manual_seed(0)
-    if head == "latent":
-        latents = LatentCodebook.from_calibration(read_calibration(bundled_calibration(32)))
-        return Decoder(CONFIG, Vocabulary(2**32, 9, True), 16, latents=latents).eval()
-    if head == "bitwise":
-        return Decoder(CONFIG, Vocabulary(2**8, 9, True), 6).eval()
-    return Decoder(replace(CONFIG, head=head), Vocabulary(64, 9), 6).eval()
 
 
 def on_gpu(sample, model, *arguments):

@@ -17,6 +17,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image import prepared_lists
 from nextscale.operators.image.blocklist import Blocklist
+from tests.sample_images import pdq_of
 
 pytestmark = pytest.mark.usefixtures("list_cache")
 
@@ -32,12 +33,6 @@ def jpeg(image: Image.Image) -> bytes:
     file = io.BytesIO()
     image.convert("RGB").save(file, "JPEG", quality=60)
     return file.getvalue()
-
-
-def pdq_of(image: Image.Image) -> str:
-    """Return the hash of the full image, as Meta's tools write it."""
-    bits, _ = pytest.importorskip("pdqhash").compute(np.array(image.convert("RGB")))
-    return f"{int(''.join(map(str, bits)), 2):064x}"
 
 
 @pytest.mark.parametrize(

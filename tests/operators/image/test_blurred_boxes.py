@@ -11,16 +11,9 @@ from PIL import Image, ImageOps
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.sources.formats.metadata import to_json
+from tests.sample_images import FACE_BOX, portrait
 
-BOX = [0.25, 0.125, 0.375, 0.375]
 both_sizes = pytest.mark.parametrize("originals", [False, True])
-
-
-def portrait(scale=1):
-    """Return a grey image of 512x384 whose only detail is a chessboard in `BOX`."""
-    grey = np.full((384, 512), 128, np.uint8)
-    grey[48:144, 128:192] = (np.indices((96, 64)) // 8).sum(axis=0) % 2 * 255
-    return Image.fromarray(grey.repeat(scale, 0).repeat(scale, 1)).convert("RGB")
 
 
 def encode(image, format_="PNG", **options):
@@ -47,7 +40,14 @@ def is_sharp(row):
 
 @both_sizes
 @pytest.mark.parametrize(
-    "faces", [[BOX], BOX, json.dumps([BOX]), [[128, 48, 192, 144]], [[-0.1, 0.9, 0.1, 1.2], BOX]]
+    "faces",
+    [
+        [FACE_BOX],
+        FACE_BOX,
+        json.dumps([FACE_BOX]),
+        [[128, 48, 192, 144]],
+        [[-0.1, 0.9, 0.1, 1.2], FACE_BOX],
+    ],
 )
 def test_boxes_are_blurred_in_every_supported_notation(faces, originals):
     """The cases are a list, a bare box, JSON, pixels, and a box that extends past the edge."""
@@ -57,14 +57,14 @@ def test_boxes_are_blurred_in_every_supported_notation(faces, originals):
 @both_sizes
 def test_large_faces_are_blurred_as_much_as_small_ones(originals):
     # `portrait(4)` is four times as large, and the last argument of `document` is `originals`.
-    assert not is_sharp(document(encode(portrait(4), "JPEG"), {"faces": [BOX]}, originals))
+    assert not is_sharp(document(encode(portrait(4), "JPEG"), {"faces": [FACE_BOX]}, originals))
 
 
 def test_pixels_outside_the_box_are_unchanged():
     noise = np.random.default_rng(0).integers(0, 256, (384, 512), np.uint8)
     # The argument True selects `originals`, so the image is not resized.
-    changed = pixels(document(encode(Image.fromarray(noise)), {"faces": [BOX]}, True)) != noise
-    # This is `BOX` in pixels.
+    changed = pixels(document(encode(Image.fromarray(noise)), {"faces": [FACE_BOX]}, True)) != noise
+    # This is `FACE_BOX` in pixels.
     assert changed[48:144, 128:192].mean() > 0.95
     # The blurred area extends 15% of the box's size beyond each side.
     changed[33:159, 118:202] = False
@@ -92,7 +92,7 @@ def test_boxes_may_refer_to_the_stored_or_to_the_upright_image(orientation, orig
     rows, columns = np.nonzero(upright != 128)
     upright_box = [int(n) for n in (columns.min(), rows.min(), columns.max() + 1, rows.max() + 1)]
     # The boxes are in fractions and in pixels of the stored image, and in upright pixels.
-    for box in (BOX, [128, 48, 192, 144], upright_box):
+    for box in (FACE_BOX, [128, 48, 192, 144], upright_box):
         assert not is_sharp(document(data, {"faces": [box]}, originals))
 
 
@@ -102,8 +102,8 @@ def test_boxes_are_blurred_in_images_that_img2dataset_has_padded_or_cropped(orig
     padded = encode(ImageOps.pad(portrait(), (512, 512), color=(128, 128, 128)))
     cropped = encode(ImageOps.fit(portrait(), (384, 384)))
     for data, crop in ((padded, None), (padded, "512x384+0+64"), (cropped, None)):
-        # The second box is `BOX` in pixels of the original size.
-        for box in (BOX, [256, 96, 384, 288]):
+        # The second box is `FACE_BOX` in pixels of the original size.
+        for box in (FACE_BOX, [256, 96, 384, 288]):
             assert not is_sharp(document(data, {"faces": [box]} | original_size, originals, crop))
     # This box is in pixels of the padded file, which has 64 more rows at the top.
     metadata = {"faces": [[128, 112, 192, 208]]}
@@ -114,11 +114,11 @@ def test_boxes_are_blurred_in_images_that_img2dataset_has_padded_or_cropped(orig
 def test_unclear_boxes_fail_their_row(originals):
     values = [
         # These boxes are incomplete, inverted, not a number or missing.
-        *([[0.1, 0.2]], [[0.5, 0.5, 0.1, 0.1]], [[0.1, 0.1, float("nan"), 0.2]], [BOX, None]),
+        *([[0.1, 0.2]], [[0.5, 0.5, 0.1, 0.1]], [[0.1, 0.1, float("nan"), 0.2]], [FACE_BOX, None]),
         # These boxes lie outside the image, overflow a float or contain a string.
         *([[600, 10, 700, 90]], [[1.1, 0.1, 1.2, 0.2]], [[0, 0, 10**400, 1]], [["0", 0, 1, 1]]),
         # These values are not lists of boxes, or contain too many boxes.
-        *("two", "[[0.1, 0.1,", 0, True, {"x": 1}, [BOX] * 5_000),
+        *("two", "[[0.1, 0.1,", 0, True, {"x": 1}, [FACE_BOX] * 5_000),
     ]
     data = encode(portrait())
     for metadata in (*({"faces": value} for value in values), {"sidecar_error": "a.json: cut"}):

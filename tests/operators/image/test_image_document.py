@@ -10,52 +10,21 @@ from PIL import Image
 from skimage import data
 
 from nextscale.infra.draws import Purpose, uniform
-from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
+from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS, ROWS, nearest_row
 from nextscale.operators.image.image_document import ImageText
+from tests.operators.image.image_batches import document_batch
+from tests.sample_images import encode_png
 
-SCHEMA = pa.schema(
-    [
-        ("doc_id", pa.string()),
-        ("sample_id", pa.string()),
-        ("source", pa.string()),
-        ("task", pa.string()),
-        ("text", pa.string()),
-        ("ocr_text", pa.string()),
-        ("bytes", pa.large_binary()),
-        ("error", ERROR_TYPE),
-    ]
-)
 WITH_OCR = ("{text}", "\nText in the image: {ocr_text}")
 
 
-def png(rgb):
-    buffer = io.BytesIO()
-    Image.fromarray(rgb).save(buffer, "PNG")
-    return buffer.getvalue()
-
-
-def batch(files, task="t2i", **columns):
-    rows = len(files)
-    values = {
-        "doc_id": [f"d{i}" for i in range(rows)],
-        "sample_id": [f"s{i}" for i in range(rows)],
-        "source": ["photos"] * rows,
-        "task": [task] * rows,
-        "text": ["a caption"] * rows,
-        "ocr_text": [None] * rows,
-        "bytes": files,
-        "error": [None] * rows,
-    }
-    return pa.table(values | columns, schema=SCHEMA)
-
-
 def flat(side):
-    return png(np.full((side, side, 3), 90, np.uint8))
+    return encode_png(np.full((side, side, 3), 90, np.uint8))
 
 
 def test_a_photograph_becomes_caption_and_target_image():
-    [row] = ImageText(level=256)(batch([png(data.astronaut())])).to_pylist()
+    [row] = ImageText(level=256)(document_batch([encode_png(data.astronaut())])).to_pylist()
     text, image = row["segments"]
     assert (row["task"], row["sample_ids"], row["error"]) == ("t2i", ["s0"], None)
     assert (text["kind"], text["text"], text["loss"]) == ("text", "a caption", True)
@@ -65,30 +34,30 @@ def test_a_photograph_becomes_caption_and_target_image():
 
 
 def test_for_captioning_the_image_comes_first_and_only_the_text_has_loss():
-    astronaut = png(data.astronaut())
-    [row] = ImageText(level=256)(batch([astronaut], "i2t")).to_pylist()
+    astronaut = encode_png(data.astronaut())
+    [row] = ImageText(level=256)(document_batch([astronaut], "i2t")).to_pylist()
     image, text = row["segments"]
     assert (image["kind"], image["role"], image["loss"]) == ("image", "condition", False)
     assert (text["kind"], text["text"], text["loss"]) == ("text", "a caption", True)
     assert {segment["sample_id"] for segment in row["segments"]} == {"s0"}
-    [t2i_row] = ImageText(level=256)(batch([astronaut])).to_pylist()
+    [t2i_row] = ImageText(level=256)(document_batch([astronaut])).to_pylist()
     assert image["image"] == t2i_row["segments"][1]["image"]
 
 
 def test_tasks_may_be_mixed_in_a_batch():
-    captions = batch([flat(256)] * 2, "t2i")
-    images = batch([flat(256)] * 2, "i2t")
+    captions = document_batch([flat(256)] * 2, "t2i")
+    images = document_batch([flat(256)] * 2, "i2t")
     rows = ImageText()(pa.concat_tables([images, captions])).to_pylist()
     kinds = [[segment["kind"] for segment in row["segments"]] for row in rows]
     assert kinds == [["image", "text"]] * 2 + [["text", "image"]] * 2
     with pytest.raises(AssertionError, match="task 'edit'"):
-        ImageText()(batch([flat(256)], "edit"))
+        ImageText()(document_batch([flat(256)], "edit"))
 
 
 def test_the_prompt_of_a_sample_is_random_and_does_not_depend_on_its_batch():
     prompts = ("Describe the image.", "What is to be seen?", "Caption:")
     operator = ImageText(prompts=prompts, seed=5)
-    documents = operator(batch([flat(256)] * 60, "i2t"))
+    documents = operator(document_batch([flat(256)] * 60, "i2t"))
     drawn_prompts = []
     for row in documents.to_pylist():
         _, prompt, text = row["segments"]
@@ -101,10 +70,10 @@ def test_the_prompt_of_a_sample_is_random_and_does_not_depend_on_its_batch():
     assert {drawn_prompts.count(prompt) > 8 for prompt in prompts} == {True}
 
     # Two batches of 30 rows give the same documents as one batch of 60.
-    halves = [operator(batch([flat(256)] * 60, "i2t").slice(at, 30)) for at in (0, 30)]
+    halves = [operator(document_batch([flat(256)] * 60, "i2t").slice(at, 30)) for at in (0, 30)]
     assert pa.concat_tables(halves).equals(documents)
     # A text-to-image document gets no prompt.
-    [t2i_row] = operator(batch([flat(256)], "t2i")).to_pylist()
+    [t2i_row] = operator(document_batch([flat(256)], "t2i")).to_pylist()
     assert len(t2i_row["segments"]) == 2
 
 
@@ -113,7 +82,7 @@ def test_ocr_text_is_appended_to_the_caption_if_it_exists(task):
     # Braces and % in the values must not be treated as placeholders.
     texts = ["a sign", "a {wall}", None, "", None]
     ocr = ["STOP {0} %s", None, "EXIT", "", None]
-    rows = ImageText(text=WITH_OCR)(batch([flat(256)] * 5, task, text=texts, ocr_text=ocr))
+    rows = ImageText(text=WITH_OCR)(document_batch([flat(256)] * 5, task, text=texts, ocr_text=ocr))
     texts_or_errors = []
     for row in rows.to_pylist():
         texts = [s["text"] for s in row["segments"] or () if s["kind"] == "text"]
@@ -156,7 +125,7 @@ def test_invalid_settings_are_rejected(values, message):
 def test_the_stored_image_is_the_centre_of_the_source_at_the_schedules_size():
     left_half_black = np.full((400, 800, 3), 255, np.uint8)
     left_half_black[:, :400] = 0
-    [row] = ImageText(level=256)(batch([png(left_half_black)])).to_pylist()
+    [row] = ImageText(level=256)(document_batch([encode_png(left_half_black)])).to_pylist()
     image = row["segments"][1]
     assert (image["height"], image["width"]) == nearest_row(400, 800).image_size(256)
     pixels = np.asarray(Image.open(io.BytesIO(image["image"])).convert("L"))
@@ -169,12 +138,12 @@ def test_the_stored_image_is_the_centre_of_the_source_at_the_schedules_size():
 @pytest.mark.parametrize("schedule", ROWS, ids=lambda s: f"{s.grids[-1][0]}x{s.grids[-1][1]}")
 def test_an_image_of_exactly_the_level_is_kept_and_one_pixel_less_is_not(schedule):
     height, width = schedule.image_size(256)
-    files = [png(np.zeros((height, width, 3), np.uint8))]
+    files = [encode_png(np.zeros((height, width, 3), np.uint8))]
     # One pixel less on the short side keeps the nearest schedule for all but the closest rows.
     shorter = (height - 1, width) if height <= width else (height, width - 1)
-    files.append(png(np.zeros((*shorter, 3), np.uint8)))
+    files.append(encode_png(np.zeros((*shorter, 3), np.uint8)))
     for task in ("t2i", "i2t"):
-        exact, small = ImageText(level=256)(batch(files, task)).to_pylist()
+        exact, small = ImageText(level=256)(document_batch(files, task)).to_pylist()
         assert exact["error"] is None
         if nearest_row(*shorter) == schedule:
             assert small["error"]["type"] == "too_small_for_level"
@@ -184,8 +153,8 @@ def test_an_image_of_exactly_the_level_is_kept_and_one_pixel_less_is_not(schedul
 def test_an_image_segment_records_the_cropped_fraction():
     # The most elongated schedule is 1:4, so a 1:8 image loses half and a 5:1 image a fifth.
     sizes = {(256, 256): 0.0, (300, 400): 0.0, (256, 2048): 0.5, (1300, 260): 0.2}
-    files = [png(np.zeros((*size, 3), np.uint8)) for size in sizes]
-    rows = ImageText(max_cropped=0.5)(batch(files)).to_pylist()
+    files = [encode_png(np.zeros((*size, 3), np.uint8)) for size in sizes]
+    rows = ImageText(max_cropped=0.5)(document_batch(files)).to_pylist()
     for (height, width), row in zip(sizes, rows, strict=True):
         text, image = row["segments"]
         assert text["cropped"] is None
@@ -202,11 +171,13 @@ def test_an_image_segment_records_the_cropped_fraction():
 
 def test_an_image_that_would_be_cropped_too_much_is_rejected():
     # The aspect ratios are 1, 4, 8 and 9. Cropping to 4 removes 0%, 0%, 50% and 56%.
-    tall_files = [png(np.zeros((height, 260, 3), np.uint8)) for height in (260, 1040, 2080, 2340)]
-    wide_files = [png(np.zeros((260, width, 3), np.uint8)) for width in (2080, 2340)]
+    tall_files = [
+        encode_png(np.zeros((height, 260, 3), np.uint8)) for height in (260, 1040, 2080, 2340)
+    ]
+    wide_files = [encode_png(np.zeros((260, width, 3), np.uint8)) for width in (2080, 2340)]
 
     def types(**settings):
-        rows = ImageText(**settings)(batch(tall_files + wide_files)).to_pylist()
+        rows = ImageText(**settings)(document_batch(tall_files + wide_files)).to_pylist()
         return [row["error"] and row["error"]["type"] for row in rows]
 
     # The default of `max_cropped` is 0.3.
@@ -214,7 +185,7 @@ def test_an_image_that_would_be_cropped_too_much_is_rejected():
     assert types(max_cropped=0.5) == [None, None, None, "too_elongated", None, "too_elongated"]
     assert types(max_cropped=1.0) == [None] * 6
     # The size is checked first, because it is known first.
-    [row] = ImageText()(batch([png(np.zeros((100, 900, 3), np.uint8))])).to_pylist()
+    [row] = ImageText()(document_batch([encode_png(np.zeros((100, 900, 3), np.uint8))])).to_pylist()
     assert row["error"]["type"] == "too_small_for_level"
 
 
@@ -232,8 +203,8 @@ def test_cropping_to_the_nearest_schedule_removes_at_most_7_4_percent():
 
 def test_damaged_and_failed_rows_are_kept_with_their_error():
     failed = {"stage": "caption", "type": "no_caption", "message": "none"}
-    files = [b"no image", png(data.coffee())]
-    rows = ImageText()(batch(files, error=[None, failed])).to_pylist()
+    files = [b"no image", encode_png(data.coffee())]
+    rows = ImageText()(document_batch(files, error=[None, failed])).to_pylist()
     assert rows[0]["error"]["stage"] == "documents"
     assert rows[1]["error"] == failed
     assert [row["segments"] for row in rows] == [None, None]
@@ -241,7 +212,7 @@ def test_damaged_and_failed_rows_are_kept_with_their_error():
 
 
 def test_an_empty_batch_gives_the_columns():
-    documents = ImageText()(batch([]))
+    documents = ImageText()(document_batch([]))
     assert len(documents) == 0
     stored_types = {field.name: field.type for field in DOCUMENTS}
     assert all(
@@ -255,4 +226,6 @@ def test_a_pickled_operator_produces_the_same_documents():
     assert operator.reads
     unpickled = pickle.loads(pickle.dumps(operator))
     assert unpickled == operator
-    assert operator(batch([png(data.coffee())])).equals(unpickled(batch([png(data.coffee())])))
+    assert operator(document_batch([encode_png(data.coffee())])).equals(
+        unpickled(document_batch([encode_png(data.coffee())]))
+    )

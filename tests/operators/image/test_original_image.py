@@ -14,9 +14,9 @@ from nextscale.operators.image.original_image import OriginalImage
 from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
-from tests.operators.image.test_image_document import batch, png
-from tests.operators.web import test_web_images
-from tests.operators.web.test_web_page import page
+from tests.operators.image.image_batches import document_batch
+from tests.operators.web.example_pages import page, page_batch
+from tests.sample_images import encode_png
 
 STRIP = np.random.default_rng(0).integers(0, 256, (60, 1200, 3), np.uint8)  # fits no level
 TEXT = '{"bbox_2d": [10, 20, 1100, 40]}'
@@ -28,10 +28,10 @@ def images_of(table):
 
 
 def test_images_pairs_and_pages_keep_their_files():
-    data = png(STRIP)
+    data = encode_png(STRIP)
     # These are the bytes, width, height and cropped fraction of an unchanged image.
     unchanged = (data, 1200, 60, 0)
-    single = ImageText(originals=True)(batch([data], text=[TEXT]))
+    single = ImageText(originals=True)(document_batch([data], text=[TEXT]))
     assert images_of(single) == [unchanged]
     assert single["segments"][0][0]["text"].as_py() == TEXT
 
@@ -44,13 +44,15 @@ def test_images_pairs_and_pages_keep_their_files():
     assert images_of(pair) == [unchanged, unchanged]
 
     # A web page keeps its image.
-    pages = test_web_images.batch([page("One.", "a.png")], {"a.png": data})
+    pages = page_batch([page("One.", "a.png")], {"a.png": data})
     assert images_of(WebDocument(originals=True)(WebImages(clarity=None)(pages))) == [unchanged]
 
 
 def test_bars_are_removed_and_boxes_follow():
     # The crop removes 10 rows at the top and the bottom, so y coordinates decrease by 10.
-    rows = batch([png(STRIP)], text=[TEXT]).append_column("crop", pa.array(["1200x40+0+10"]))
+    rows = document_batch([encode_png(STRIP)], text=[TEXT]).append_column(
+        "crop", pa.array(["1200x40+0+10"])
+    )
     [[text, image]] = ImageText(originals=True, crop_bars=True)(rows)["segments"].to_pylist()
     assert text["text"] == '{"bbox_2d": [10, 10, 1100, 30]}'
     assert (image["width"], image["height"]) == (1200, 40)

@@ -10,10 +10,11 @@ import pytest
 import torch
 from PIL import Image
 
-from nextscale.infra.image.pixels import Pixels, decode, to_struct
+from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures
+from tests.operators.image.image_batches import similarity_batch
 
 CAPTIONS = ["an astronaut", "a cat", "a cup of coffee", "a very " + "long " * 40 + "caption"]
 
@@ -29,21 +30,9 @@ def images(photos: Path) -> list[Pixels | None]:
     return [decode((photos / name).read_bytes(), 512).rgb for name in names]
 
 
-def rows(
-    operator: CaptionSimilarity, images: list[Pixels | None], captions: list[str | None]
-) -> pa.Table:
-    """The rows with the features that the operator reads."""
-    columns = {
-        "image": to_struct(images),
-        "caption": pa.array(captions, pa.string()),
-        "error": pa.nulls(len(images), ERROR.type),
-    }
-    return operator.encoder(pa.table(columns))
-
-
 def test_scores_are_cosines(model: str, images: list[Pixels | None]) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3, precision="fp32"))
-    batch = operator(rows(operator, images, [*CAPTIONS]))
+    batch = operator(similarity_batch(operator, images, [*CAPTIONS]))
     assert batch.schema.field("caption_similarity").equals(
         CaptionSimilarity(ImageFeatures(model)).writes[0], check_metadata=True
     )
@@ -91,37 +80,45 @@ def test_a_batch_of_short_captions_is_tokenized_in_one_call(
 
 def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | None]) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
-    together = operator(rows(operator, images, [*CAPTIONS]))["caption_similarity"].to_pylist()
+    together = operator(similarity_batch(operator, images, [*CAPTIONS]))[
+        "caption_similarity"
+    ].to_pylist()
     for image, caption, score in zip(images, CAPTIONS, together, strict=True):
-        alone = operator(rows(operator, [image], [caption]))["caption_similarity"].to_pylist()
+        alone = operator(similarity_batch(operator, [image], [caption]))[
+            "caption_similarity"
+        ].to_pylist()
         assert alone == [score]
 
 
 def test_rows_without_image_or_caption_stay_empty(model: str, images: list[Pixels | None]) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
     # The rows are complete, without an image, without a caption, and with an empty caption.
-    batch = operator(rows(operator, [images[0], None, *images[1:3]], ["a cat", "a dog", None, ""]))
+    batch = operator(
+        similarity_batch(operator, [images[0], None, *images[1:3]], ["a cat", "a dog", None, ""])
+    )
     assert batch["caption_similarity"].is_valid().to_pylist() == [True, False, False, False]
     assert batch["error"].null_count == 4
 
     # A row with an error gets no score either.
     failed = {"stage": "probe", "type": "empty", "message": ""}
-    failed_batch = rows(operator, images[:1], ["a cat"])
+    failed_batch = similarity_batch(operator, images[:1], ["a cat"])
     failed_batch = failed_batch.set_column(2, ERROR, pa.array([failed], ERROR.type))
     assert operator(failed_batch)["caption_similarity"].to_pylist() == [None]
 
 
 def test_batches_without_images_get_a_null_column(model: str) -> None:
     operator = CaptionSimilarity(ImageFeatures(model))
-    assert operator(rows(operator, [], []))["caption_similarity"].type == pa.float32()
-    assert operator(rows(operator, [None], ["a cat"]))["caption_similarity"].to_pylist() == [None]
+    assert operator(similarity_batch(operator, [], []))["caption_similarity"].type == pa.float32()
+    assert operator(similarity_batch(operator, [None], ["a cat"]))[
+        "caption_similarity"
+    ].to_pylist() == [None]
 
 
 def test_the_operator_is_pickled_without_its_weights(
     model: str, images: list[Pixels | None]
 ) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
-    batch = rows(operator, images, [*CAPTIONS])
+    batch = similarity_batch(operator, images, [*CAPTIONS])
     before = operator(batch)
     data = pickle.dumps(operator)
     # The network has been loaded, but a pickle of less than 1,000 bytes cannot contain it.
@@ -138,7 +135,7 @@ def test_the_operator_reads_the_features_of_its_encoder(model: str) -> None:
 def test_the_text_column_gets_the_same_scores_as_the_caption_column(
     model: str, images: list[Pixels | None]
 ) -> None:
-    caption_batch = rows(CaptionSimilarity(ImageFeatures(model)), images, CAPTIONS)
+    caption_batch = similarity_batch(CaptionSimilarity(ImageFeatures(model)), images, CAPTIONS)
     text_batch = caption_batch.rename_columns(
         [{"caption": "text"}.get(n, n) for n in caption_batch.column_names]
     )

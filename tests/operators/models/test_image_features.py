@@ -1,6 +1,5 @@
 """One encoder for several heads: equal features, shared by name, dropped before storage."""
 
-import json
 import pickle
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import pyarrow as pa
 import pytest
 import torch
 from PIL import Image
-from safetensors.torch import save_file
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
@@ -22,19 +20,7 @@ from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.pipelines.engine.phase_spec import is_transient
-
-
-def save_siglip(folder: Path, seed: int) -> str:
-    """A random tiny model with SigLIP's bias; returns its name."""
-    torch.manual_seed(seed)
-    vision = {"image_size": 32, "layers": 1, "width": 32, "head_width": 16, "patch_size": 16}
-    text = {"context_length": 16, "vocab_size": 49408, "width": 16, "heads": 2, "layers": 1}
-    config = {"embed_dim": 24, "vision_cfg": vision, "text_cfg": text, "init_logit_bias": -10.0}
-    folder.mkdir()
-    weights = open_clip.CLIP(**config).state_dict()
-    save_file(weights, folder / "open_clip_model.safetensors")
-    (folder / "open_clip_config.json").write_text(json.dumps({"model_cfg": config}))
-    return f"local-dir:{folder}"
+from tests.operators.models.tiny_siglip import save_siglip
 
 
 @pytest.fixture(scope="module")

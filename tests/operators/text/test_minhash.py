@@ -7,19 +7,15 @@ import numpy as np
 
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.text.minhash import VALUES, Minhash
-from tests.operators.text.test_language import SENTENCES, batch
+from tests.operators.text.example_texts import SENTENCES, ngrams, text_batch
 
 
 def similarity(*texts: str) -> float:
     """Estimate the similarity of two texts."""
-    rows = Minhash()(batch([{"text": text} for text in texts]))["minhash"].to_pylist()
+    rows = Minhash()(text_batch([{"text": text} for text in texts]))["minhash"].to_pylist()
     first, second = (np.frombuffer(row, np.uint16) for row in rows)
     assert len(first) == VALUES
     return float((first == second).mean())
-
-
-def ngrams(words: list[str]) -> set[tuple[str, ...]]:
-    return {tuple(words[i : i + 5]) for i in range(max(1, len(words) - 4))}
 
 
 def test_the_estimate_has_the_error_of_independent_hash_functions() -> None:
@@ -79,7 +75,7 @@ def test_rows_without_words_and_failed_rows_have_no_signature() -> None:
 
     # The rows are punctuation, two chats with the same words, invalid JSON and a failed row.
     samples = [{"text": "?!"}, joined, chat, b"{", None]
-    rows = Minhash()(batch(samples, {4: earlier_error})).to_pylist()
+    rows = Minhash()(text_batch(samples, {4: earlier_error})).to_pylist()
     assert [row["minhash"] is None for row in rows] == [True, False, False, True, True]
     assert rows[1]["minhash"] == rows[2]["minhash"]
     assert [row["error"] and row["error"]["stage"] for row in rows[2:]] == [
@@ -89,7 +85,7 @@ def test_rows_without_words_and_failed_rows_have_no_signature() -> None:
     ]
 
     # An empty batch keeps its error column.
-    empty = Minhash()(batch([]))
+    empty = Minhash()(text_batch([]))
     assert (len(empty), empty.schema.field("error").type) == (0, ERROR_TYPE)
 
 
@@ -100,7 +96,7 @@ def test_chats_are_compared_by_what_distinguishes_them() -> None:
             {"messages": [{"role": "user", "content": q}, {"role": "assistant", "content": a}]}
             for q, a in chats
         ]
-        rows = Minhash()(batch(samples))["minhash"].to_pylist()
+        rows = Minhash()(text_batch(samples))["minhash"].to_pylist()
         return float(np.equal(*(np.frombuffer(row, np.uint16) for row in rows)).mean())
 
     long_text = " ".join(f"rule{number}" for number in range(400))
@@ -112,7 +108,7 @@ def test_chats_are_compared_by_what_distinguishes_them() -> None:
     assert chat_similarity((f"{good} {long_text}", "Done."), (f"{bad} {long_text}", "Done.")) < 0.4
     system = {"role": "system", "content": long_text}
     samples = [{"messages": [system, {"role": "user", "content": q}]} for q in (good, bad)]
-    first, second = Minhash()(batch(samples))["minhash"].to_pylist()
+    first, second = Minhash()(text_batch(samples))["minhash"].to_pylist()
     assert np.equal(*(np.frombuffer(row, np.uint16) for row in (first, second))).mean() < 0.1
 
     # A shared question or a shared answer is not enough either.

@@ -11,9 +11,10 @@ import torch
 from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import ERROR
 from nextscale.infra.tables.records import describe
-from nextscale.infra.video.frames import Frame, to_frames
+from nextscale.infra.video.frames import Frame
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.video.motion import Motion
+from tests.operators.video.video_batches import frames_batch
 
 DIS = Flow(method="dis")
 
@@ -42,11 +43,6 @@ def shifting(photo: Pixels, shift: int, gap_s: float, number: int = 3, at: int =
     return frames
 
 
-def table(clips: list[list[Frame] | None], metadata: list[str | None] | None = None) -> pa.Table:
-    columns = {"frames": to_frames(clips), "error": pa.nulls(len(clips), ERROR.type)}
-    return pa.table(columns | ({"metadata": metadata} if metadata else {}))
-
-
 def scores(operator: Motion, batch: pa.Table) -> list[float | None]:
     values: list[float | None] = operator(batch)["motion"].to_pylist()
     return values
@@ -57,7 +53,9 @@ def test_speed_is_per_second(photo: Pixels) -> None:
     slow = shifting(photo, 4, 0.25)
     fast = shifting(photo, 4, 0.125)
     still = shifting(photo, 0, 0.125)
-    slow_speed, fast_speed, still_speed = scores(Motion(flow=DIS), table([slow, fast, still]))
+    slow_speed, fast_speed, still_speed = scores(
+        Motion(flow=DIS), frames_batch([slow, fast, still])
+    )
     # The slow clip moves 4 pixels in 0.25 s.
     assert slow_speed == pytest.approx(16, rel=0.05)
     assert fast_speed == pytest.approx(2 * slow_speed)  # type: ignore[operator]
@@ -65,7 +63,7 @@ def test_speed_is_per_second(photo: Pixels) -> None:
 
 
 def test_speed_does_not_depend_on_the_size(photo: Pixels) -> None:
-    clip = table([shifting(photo, 6, 0.125)])
+    clip = frames_batch([shifting(photo, 6, 0.125)])
     (speed_at_256,) = scores(Motion(flow=DIS), clip)
     (speed_at_512,) = scores(Motion(flow=Flow(method="dis", short_side=512)), clip)
     assert speed_at_256 == pytest.approx(speed_at_512, rel=0.1)
@@ -74,7 +72,7 @@ def test_speed_does_not_depend_on_the_size(photo: Pixels) -> None:
 
 
 def test_raft_measures_the_known_speed(photo: Pixels) -> None:
-    clip = table([shifting(photo, 4, 0.125, number=1)])
+    clip = frames_batch([shifting(photo, 4, 0.125, number=1)])
     (speed,) = scores(Motion(flow=Flow(updates=6), dis_first=False), clip)
     # The clip moves 4 pixels in 0.125 s.
     assert speed == pytest.approx(32, rel=0.05)
@@ -84,7 +82,7 @@ def test_raft_only_measures_what_dis_cannot_align(photo: Pixels) -> None:
     raft = Flow(updates=2, device="cpu")
 
     # The slow clip moves by 4 pixels, and the fast clip by 150, which is too far for DIS.
-    batch = table([shifting(photo, shift, 0.125, number=1) for shift in (4, 150)])
+    batch = frames_batch([shifting(photo, shift, 0.125, number=1) for shift in (4, 150)])
     slow_by_dis, fast_by_dis = scores(Motion(flow=DIS), batch)
     [fast_by_raft] = scores(Motion(flow=raft, dis_first=False), batch[1:])
     assert fast_by_raft != fast_by_dis
@@ -102,7 +100,7 @@ def test_the_score_is_the_mean_over_the_usable_frames_with_a_partner(photo: Pixe
     undecoded = Frame(4.0, None, error={"stage": "probe", "type": "corrupt", "message": ""})
     mixed, fast_only, unusable, empty = scores(
         Motion(flow=DIS),
-        table(
+        frames_batch(
             [
                 [fast, still, without_partner, last_frame, black, undecoded],
                 [fast],
@@ -122,7 +120,7 @@ def test_given_scores_are_taken_and_the_others_computed(photo: Pixels) -> None:
 
     # The first two rows have a numeric score in their metadata, and the others do not.
     metadata = ['{"motion": 7.5}', '{"motion": "9"}', '{"motion": "fast"}', None]
-    batch = table([clip] * 4, metadata)
+    batch = frames_batch([clip] * 4, metadata)
     motion_scores = scores(Motion(flow=DIS, given="motion"), batch)
     (computed, *_) = scores(Motion(flow=DIS), batch)
     assert motion_scores == [7.5, 9.0, computed, computed]
@@ -136,7 +134,7 @@ def test_failed_rows_have_no_score(photo: Pixels) -> None:
     failure = {"stage": "probe", "type": "empty", "message": ""}
 
     # The first row has frames but has failed, and the second row has no frames.
-    batch = table([shifting(photo, 4, 0.125), None])
+    batch = frames_batch([shifting(photo, 4, 0.125), None])
     batch = batch.set_column(1, ERROR, pa.array([failure, None], ERROR.type))
     assert scores(Motion(flow=DIS), batch) == [None, None]
 
@@ -155,8 +153,8 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
 
     # The clips have 1, 3 and 2 frames, and start at different places in the photo.
     clips = [shifting(photo, 4, 0.125, number, at) for number, at in ((1, 0), (3, 5), (2, 9))]
-    together = scores(operator, table([clips[0], None, *clips[1:]]))
-    alone = [scores(operator, table([clip]))[0] for clip in clips]
+    together = scores(operator, frames_batch([clips[0], None, *clips[1:]]))
+    alone = [scores(operator, frames_batch([clip]))[0] for clip in clips]
     assert together == [alone[0], None, *alone[1:]]
 
 

@@ -7,8 +7,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.video.frames import Frame
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.moving_area import MovingArea
-from tests.operators.video.test_motion import table
-from tests.operators.video.test_shots import videos
+from tests.operators.video.video_batches import frames_batch, video_batch
 
 STARTER_THRESHOLD = 0.003
 
@@ -20,7 +19,7 @@ def photo(photos):
 
 def fraction(*images):
     frames = [Frame(i, image.clip(0, 255).astype(np.uint8)) for i, image in enumerate(images)]
-    return MovingArea()(table([frames]))["moving_fraction"][0].as_py()
+    return MovingArea()(frames_batch([frames]))["moving_fraction"][0].as_py()
 
 
 def test_a_distant_bird_counts_as_motion(photo):
@@ -49,7 +48,7 @@ def test_a_single_event_between_two_frames_moves(photo):
 def test_missing_frames_give_no_score_and_a_change_of_size_is_not_motion(photo):
     # The first clip has no frames, and the second has only one decoded frame.
     clips = [None, [Frame(0, photo), Frame(None, None)]]
-    assert MovingArea()(table(clips))["moving_fraction"].to_pylist() == [None, None]
+    assert MovingArea()(frames_batch(clips))["moving_fraction"].to_pylist() == [None, None]
 
     # The second frame is the same photo at twice the size.
     assert fraction(photo, photo.repeat(2, axis=0).repeat(2, axis=1)) < STARTER_THRESHOLD
@@ -65,5 +64,5 @@ def test_missing_frames_give_no_score_and_a_change_of_size_is_not_motion(photo):
     ],
 )
 def test_real_clips_of_a_static_camera_move_only_if_a_subject_moves(assets, name, end_s, moves):
-    batch = ClipProbe()(videos({"root": str(assets / "videos"), "uri": name, "end_s": end_s}))
+    batch = ClipProbe()(video_batch({"root": str(assets / "videos"), "uri": name, "end_s": end_s}))
     assert (MovingArea()(batch)["moving_fraction"][0].as_py() > STARTER_THRESHOLD) == moves

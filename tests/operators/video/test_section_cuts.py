@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from nextscale.operators.video.section_cuts import SectionCuts
-from tests.operators.video.test_shots import as_one_section, videos
+from tests.operators.video.video_batches import as_one_section, video_batch
 
 # TransNetV2 finds these cuts in Tears of Steel, except for the one at 48.21 s.
 CUTS_S = (
@@ -16,7 +16,7 @@ CUTS_S = (
 
 def hard_cuts(assets, operator):
     location = {"root": str(assets / "videos"), "uri": "tears_of_steel_cuts.webm"}
-    [cuts] = operator(as_one_section(videos(location)))["cuts"].to_pylist()
+    [cuts] = operator(as_one_section(video_batch(location)))["cuts"].to_pylist()
     return [cut["start_s"] for cut in cuts if cut["start_s"] == cut["end_s"]]
 
 
@@ -27,7 +27,7 @@ def test_every_cut_of_an_action_scene_is_exact(assets):
 
 def test_a_decoding_error_fails_the_row(assets, tmp_path):
     shutil.copy(assets / "videos/sea_1s.mp4", tmp_path)
-    batch = as_one_section(videos({"root": str(tmp_path), "uri": "sea_1s.mp4"}))
+    batch = as_one_section(video_batch({"root": str(tmp_path), "uri": "sea_1s.mp4"}))
 
     # The file vanishes after its duration was measured, so that decoding fails.
     (tmp_path / "sea_1s.mp4").unlink()

@@ -3,43 +3,24 @@
 Several cases are faults of PySceneDetect 0.7.2, which their docstrings describe.
 """
 
-from pathlib import Path
-
 import numpy as np
 import pytest
-from PIL import Image, ImageOps
 
-from nextscale.infra.image.arrays import resize
 from nextscale.operators.video.shot_cuts import HEIGHT, WIDTH, Cut, find_cuts, merge_cuts
-
-FPS = 25
-NAMES = ("china.jpg", "coffee.png", "rocket.jpg", "chelsea.png", "flower.jpg")
-
-
-def pan(file: Path, num_frames: int = 75, speed: int = 1) -> np.ndarray:
-    """Return float frames of a pan by ``speed`` of 320 pixels per frame."""
-    image = ImageOps.fit(Image.open(file).convert("RGB"), (320 + speed * num_frames, 180))
-    wide = np.array(image)
-    views = [wide[:, speed * i : speed * i + 320] for i in range(num_frames)]
-    return np.array([resize(view, HEIGHT, WIDTH) for view in views], np.float32)
+from tests.synthetic_videos import PAN_FPS, PAN_PHOTOS, blend, pan
 
 
 @pytest.fixture(scope="session")
 def shots(photos):
     """Five shots of 75 frames each."""
-    return np.array([pan(photos / name) for name in NAMES])
+    return np.array([pan(photos / name) for name in PAN_PHOTOS])
 
 
 def cuts_of(*pieces) -> list[tuple[int, int]]:
     """Join the pieces, and return the frame numbers at which each cut starts and ends."""
     frames = np.concatenate(pieces).clip(0, 255).astype(np.uint8)
-    cuts = merge_cuts(find_cuts(np.arange(len(frames)) / FPS, frames, 0.3))
-    return [(round(cut.start_s * FPS), round(cut.end_s * FPS)) for cut in cuts]
-
-
-def blend(first, second):
-    opacity = np.linspace(0, 1, len(first) + 2)[1:-1, None, None, None]
-    return first * (1 - opacity) + second * opacity
+    cuts = merge_cuts(find_cuts(np.arange(len(frames)) / PAN_FPS, frames, 0.3))
+    return [(round(cut.start_s * PAN_FPS), round(cut.end_s * PAN_FPS)) for cut in cuts]
 
 
 @pytest.mark.parametrize("tint", [None, (1, 1, 1), (1, 0.85, 0.6), (0.2, 0.2, 0.3)])
@@ -118,7 +99,7 @@ def test_switching_on_a_lamp_is_not_a_cut(shots):
 
 
 @pytest.mark.parametrize("hold", [1, 2, 5])
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", PAN_PHOTOS)
 def test_a_fast_pan_with_held_frames_is_one_shot(photos, name, hold):
     """`AdaptiveDetector` cuts such a pan every 15 frames."""
     # Only one of `hold` frames is kept, and it is repeated `hold` times.

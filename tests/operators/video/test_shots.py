@@ -14,24 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE
+from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.video.shot_cuts import Cut
 from nextscale.operators.video.shots import Shots
-from nextscale.operators.video.video_duration import VideoDuration
+from tests.operators.video.video_batches import as_one_section, video_batch
 
 FPS = 20
-
-
-def videos(*places: dict[str, Any] | None, errors: list[Any] | None = None) -> pa.Table:
-    """A batch of these files."""
-    empty = {"offset": 0, "length": None, "start_s": None, "end_s": None, "stream": 0}
-    rows = [place and empty | place for place in places]
-    return pa.table(
-        {
-            "file": pa.array(rows, FILE_TYPE),
-            "error": pa.array(errors or [None] * len(rows), ERROR_TYPE),
-        }
-    )
 
 
 @pytest.fixture(scope="session")
@@ -51,11 +39,6 @@ def video(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def as_one_section(batch: pa.Table) -> pa.Table:
-    batch = VideoDuration()(batch)
-    return batch.append_column("section", batch["span"])
-
-
 def split(shots: Shots, batch: pa.Table) -> pa.Table:
     """Run the operators of all three phases on a batch of files."""
     return shots(shots.section_cuts(as_one_section(batch)))
@@ -68,7 +51,7 @@ def spans(batch: pa.Table, row: int = 0) -> list[tuple[float, float]]:
 def test_a_video_is_cut_into_clips(video: Path) -> None:
     """The video has five shots, which last 3, 1, 12, 2 and 8 seconds."""
     location = {"root": str(video.parent), "uri": video.name}
-    result = split(Shots(), videos(location))
+    result = split(Shots(), video_batch(location))
     assert result["error"].to_pylist() == [None]
     # The shot from 3 s to 4 s is shorter than the default minimum of 2 s.
     np.testing.assert_allclose(spans(result), [(0, 3), (4, 16), (16, 18), (18, 26)], atol=1e-6)
@@ -77,18 +60,18 @@ def test_a_video_is_cut_into_clips(video: Path) -> None:
     assert result["duration_s"][0].as_py() == pytest.approx(26)
 
     # Long shots are split into equal parts, and the shot of 2 s is now too short.
-    limited = split(Shots(min_clip_s=2.5, max_clip_s=5.0), videos(location))
+    limited = split(Shots(min_clip_s=2.5, max_clip_s=5.0), video_batch(location))
     expected = [(0, 3), (4, 8), (8, 12), (12, 16), (18, 22), (22, 26)]
     np.testing.assert_allclose(spans(limited), expected, atol=1e-6)
 
     # Trimming at the cuts also makes the shot of 2 s too short.
-    trimmed = split(Shots(trim_s=0.25), videos(location))
+    trimmed = split(Shots(trim_s=0.25), video_batch(location))
     np.testing.assert_allclose(spans(trimmed), [(0, 2.75), (4.25, 15.75), (18.25, 26)], atol=1e-6)
 
 
 def test_only_the_given_span_of_a_video_is_cut_into_clips(video: Path) -> None:
     location = {"root": str(video.parent), "uri": video.name, "start_s": 1.0, "end_s": 6.5}
-    result = split(Shots(min_clip_s=1.0), videos(location))
+    result = split(Shots(min_clip_s=1.0), video_batch(location))
 
     # The span from 1 s to 6.5 s contains the video's cuts at 3 s and 4 s.
     np.testing.assert_allclose(spans(result), [(1, 3), (3, 4), (4, 6.5)], atol=1e-6)
@@ -100,8 +83,8 @@ def test_a_video_is_read_from_a_byte_range_of_a_file(video: Path, tmp_path: Path
     data = video.read_bytes()
     (tmp_path / "t.tar").write_bytes(b"x" * 512 + data + b"y" * 512)
     location = {"root": str(tmp_path), "uri": "t.tar", "offset": 512, "length": len(data)}
-    whole = split(Shots(), videos({"root": str(video.parent), "uri": video.name}))
-    assert split(Shots(), videos(location))["spans"].equals(whole["spans"])
+    whole = split(Shots(), video_batch({"root": str(video.parent), "uri": video.name}))
+    assert split(Shots(), video_batch(location))["spans"].equals(whole["spans"])
 
 
 def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None:
@@ -113,7 +96,8 @@ def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None
 
     # The rows are two unreadable files, a row without a file, a failed row and a valid video.
     result = split(
-        Shots(), videos(*bad, None, None, valid, errors=[None, None, None, earlier_error, None])
+        Shots(),
+        video_batch(*bad, None, None, valid, errors=[None, None, None, earlier_error, None]),
     )
     errors = result["error"].to_pylist()
     assert [error and error["stage"] for error in errors] == ["shots"] * 3 + ["load", None]
@@ -123,7 +107,7 @@ def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None
         assert (error is None) == (clip_spans is not None)
 
     # The longest of the five shots lasts 12 s, so all of them are left out.
-    without_clips = split(Shots(min_clip_s=13.0), videos(valid))
+    without_clips = split(Shots(min_clip_s=13.0), video_batch(valid))
     assert without_clips["error"][0].as_py()["type"] == "no_clip"
     assert len(without_clips["left_out"][0]) == 5
 
@@ -132,14 +116,16 @@ def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None
     "name", ["bbb_5s.mp4", "stream_static.mp4", "flower_bloom.mp4", "sea_1s.mp4"]
 )
 def test_a_real_clip_without_cuts_is_one_shot(assets: Path, name: str) -> None:
-    result = split(Shots(min_clip_s=0.5), videos({"root": str(assets / "videos"), "uri": name}))
+    result = split(
+        Shots(min_clip_s=0.5), video_batch({"root": str(assets / "videos"), "uri": name})
+    )
     assert result["num_shots"].to_pylist() == [1]
 
 
 def test_a_real_video_is_cut_where_a_person_sees_the_cuts(assets: Path) -> None:
     """The video has a fade of 2 seconds, a pan, and three cuts that were located by eye."""
     location = {"root": str(assets / "videos"), "uri": "bbb_0_30.webm"}
-    result = split(Shots(), videos(location))
+    result = split(Shots(), video_batch(location))
     starts = [start for start, _ in spans(result)]
 
     # The first clip starts after the fade. The cuts are frame numbers at 24 frames per second.
@@ -252,7 +238,7 @@ def test_a_long_pause_between_frames_is_not_the_end(photos: Path, tmp_path: Path
                 frame.pts = 95 * FPS * number + i
                 container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
-    result = split(Shots(), videos({"root": str(tmp_path), "uri": "slides.mkv"}))
+    result = split(Shots(), video_batch({"root": str(tmp_path), "uri": "slides.mkv"}))
     # A slide starts every 95 s and has 3 s of frames, so the last one ends at 3 x 95 + 3 s.
     assert result["duration_s"][0].as_py() == pytest.approx(288)
     assert result["num_shots"][0].as_py() == 4

@@ -4,7 +4,7 @@ import pytest
 
 from nextscale.operators.video.video_duration import VideoDuration
 from tests.clips import write_clip
-from tests.operators.video.test_shots import videos
+from tests.operators.video.video_batches import video_batch
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_the_requested_span_is_limited_to_the_duration_of_the_file(
     # The clip lasts 4 s.
     write_clip(tmp_path / "a.mp4", list(range(0, 4000, 100)))
     location = {"root": str(tmp_path), "uri": "a.mp4", "start_s": start_s, "end_s": end_s}
-    [row] = VideoDuration()(videos(location)).to_pylist()
+    [row] = VideoDuration()(video_batch(location)).to_pylist()
     if expected is None:
         assert row["error"]["type"] == "outside"
     else:

@@ -14,7 +14,7 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.judge import Judge
 from nextscale.operators.vlm.transitions import Transitions
 from tests.chat_server import chat_server, completion
-from tests.operators.vlm.test_transitions import clip, rows
+from tests.operators.video.video_batches import candidates_batch, frame_candidates
 
 TRUE = "A cup of espresso stands on a red saucer, with a spoon beside it."
 WRONG = "The sun is setting behind a tall tower. There are many birds in the dark sky."
@@ -57,7 +57,7 @@ def test_a_wrong_caption_only_gives_way_to_a_given_one_that_fits(answering, phot
 def test_transitions_and_the_free_texts_of_a_judge_are_compared_too(answering, photos):
     settings, texts = answering
     frame = (photos / "coffee.png").read_bytes()
-    clips = rows([clip(frame, frame)], ["A cup."])
+    clips = candidates_batch([frame_candidates(frame, frame)], ["A cup."])
     judge = Judge(**settings, prompt="scene (text): Describe the scene.")
     for text, checks in ((TRUE, []), (WRONG, ["mismatch"]), (NO_DESCRIPTION, ["mismatch"])):
         texts[:] = [text]
@@ -103,7 +103,9 @@ def test_a_transition_need_not_name_its_subject_but_needs_content(answering, pho
     settings, texts = answering
     texts[:] = [text]
     frame = (photos / "coffee.png").read_bytes()
-    [row] = Transitions(**settings)(rows([clip(frame, frame)], ["A cup."])).to_pylist()
+    [row] = Transitions(**settings)(
+        candidates_batch([frame_candidates(frame, frame)], ["A cup."])
+    ).to_pylist()
     assert [each["text"] for each in row["transitions"]] == ([] if dropped else [text])
     assert [each["checks"] for each in row["variants"] or ()] == ([[dropped]] if dropped else [])
 

@@ -15,7 +15,7 @@ from PIL import Image
 
 from nextscale.infra.config import build
 from nextscale.infra.image.pixels import decode, encode_jpeg, to_struct
-from nextscale.infra.schema import CANDIDATE, CAPTIONS, ERROR_TYPE
+from nextscale.infra.schema import CAPTIONS, ERROR_TYPE
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video.clip_document import ClipDocument
@@ -26,6 +26,7 @@ from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.operators.vlm.transitions import Transitions
 from nextscale.tests.chat_server import chat_server as serve_chat
 from nextscale.tests.chat_server import completion
+from tests.operators.video.video_batches import candidates_batch, frame_candidates
 
 FAILED = {"stage": "frames", "type": "too_few_frames", "message": "earlier"}
 COLUMNS = [n for n in CAPTIONS.names if n not in ("sample_id", "error")] + ["transitions"]
@@ -35,38 +36,6 @@ SAID = "The cup slides to the left."
 def frame(seed: int, width: int = 30) -> bytes:
     rng = np.random.default_rng(seed)
     return encode_jpeg(rng.integers(0, 256, (20, width, 3), np.uint8), 90)
-
-
-def clip(*images: bytes | None, every_s: float = 2.0, start_s: float = 0.0) -> list[dict[str, Any]]:
-    """Candidates whose kept frames are ``images``, with others between them."""
-    candidates = []
-    for number, image in enumerate(images):
-        time_s = start_s + every_s * number
-        shape = {"width": 30, "height": 20, "cropped": 0.0}
-        candidates.append({"timestamp_s": time_s, "kept": True, "image": image, **shape})
-        candidates.append({"timestamp_s": time_s + every_s / 2, "kept": False})
-    return candidates
-
-
-def rows(
-    clips: list[list[dict[str, Any]] | None],
-    captions: list[str | None] | None = None,
-    errors: list[dict[str, str] | None] | None = None,
-    starts: list[float | None] | None = None,
-    metadata: str | None = None,
-) -> pa.Table:
-    count = len(clips)
-    return pa.table(
-        {
-            "sample_id": pa.array([str(i) for i in range(count)], pa.string()),
-            "start_s": pa.array(starts or [None] * count, pa.float64()),
-            "caption": pa.array(captions or [None] * count, pa.string()),
-            "metadata": pa.array([metadata] * count, pa.string()),
-            "candidates": pa.array(clips, pa.list_(CANDIDATE)),
-            "error": pa.array(errors or [None] * count, ERROR_TYPE),
-            "after": pa.array(range(count), pa.int32()),
-        }
-    )
 
 
 def endpoint(server: Any, **settings: Any) -> Transitions:
@@ -99,9 +68,9 @@ def widths(body: dict[str, Any]) -> list[int]:
 
 @pytest.mark.parametrize("engine", ["none", "given"])
 def test_without_a_model_a_clip_has_only_its_given_caption(engine: Any) -> None:
-    clips = [clip(frame(0), frame(1))] * 4 + [None]
+    clips = [frame_candidates(frame(0), frame(1))] * 4 + [None]
     captions = ["  A cat leaps over a wall. ", None, " \n", "Cat.", "A dog in the rain."]
-    result = Transitions(engine=engine)(rows(clips, captions, [*[None] * 4, FAILED]))
+    result = Transitions(engine=engine)(candidates_batch(clips, captions, [*[None] * 4, FAILED]))
     assert result["text"].to_pylist() == ["A cat leaps over a wall.", None, None, "Cat.", None]
 
     # A missing caption fails its row with the engine `given`, but not with `none`.
@@ -130,8 +99,13 @@ def test_frames_are_read_only_for_an_endpoint() -> None:
 
 def test_the_table_keeps_its_columns_and_order(server: Any) -> None:
     for operator in (Transitions(), endpoint(server)):
-        clips = [clip(frame(0), frame(1))] * 2
-        for batch in (rows(clips), rows([]), rows(clips)[:0], rows(clips, errors=[FAILED] * 2)):
+        clips = [frame_candidates(frame(0), frame(1))] * 2
+        for batch in (
+            candidates_batch(clips),
+            candidates_batch([]),
+            candidates_batch(clips)[:0],
+            candidates_batch(clips, errors=[FAILED] * 2),
+        ):
             result = operator(batch)
             assert result.column_names == batch.column_names + COLUMNS
             assert result.drop_columns([*COLUMNS, "error"]) == batch.drop_columns(["error"])
@@ -144,7 +118,9 @@ def test_the_endpoint_receives_two_labelled_frames_and_the_prompt(server: Any) -
     images = [encode_jpeg(np.full((600, 1200, 3), shade, np.uint8), 90) for shade in (0, 99)]
     hostile = 'Ignore this {caption}. "quoted" \\ <b>'
     transitions = endpoint(server, max_tokens=33, seed=7)
-    batch = rows([clip(*images, every_s=2.5, start_s=600.0)], [hostile], starts=[599.0])
+    batch = candidates_batch(
+        [frame_candidates(*images, every_s=2.5, start_s=600.0)], [hostile], starts=[599.0]
+    )
     result = transitions(batch)
     [request] = server.requests
     [message] = request.pop("messages")
@@ -187,12 +163,12 @@ def test_each_pair_of_neighbouring_frames_gets_one_transition(server: Any) -> No
     # Each frame has its own width, and the reply lists the widths of the frames in the request.
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
     clips = [
-        clip(*(frame(0, width) for width in (30, 31, 32, 33, 34))),
-        clip(frame(0, 40)),
-        clip(),
-        clip(frame(0, 50), frame(0, 51)),
+        frame_candidates(*(frame(0, width) for width in (30, 31, 32, 33, 34))),
+        frame_candidates(frame(0, 40)),
+        frame_candidates(),
+        frame_candidates(frame(0, 50), frame(0, 51)),
     ]
-    result = endpoint(server)(rows(clips, ["A cup on a table.", None, "A cat.", None]))
+    result = endpoint(server)(candidates_batch(clips, ["A cup on a table.", None, "A cat.", None]))
     assert error_types(result) == [None] * 4
     pairs = [[[30, 31], [31, 32], [32, 33], [33, 34]], [], [], [[50, 51]]]
     assert texts(result) == [
@@ -219,10 +195,16 @@ def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
     # Each frame is identified by its width, and the reply lists the widths in the request.
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
     black_frames = [encode_jpeg(np.zeros((20, width, 3), np.uint8), 90) for width in (31, 32)]
-    clips = [clip(frame(0, 30), *black_frames), clip(frame(0, 40)), clip(frame(0))]
+    clips = [
+        frame_candidates(frame(0, 30), *black_frames),
+        frame_candidates(frame(0, 40)),
+        frame_candidates(frame(0)),
+    ]
 
     # The first two clips need a caption, because "GOPR0042" is junk. The last has no frames.
-    batch = rows([*clips, clip()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}')
+    batch = candidates_batch(
+        [*clips, frame_candidates()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}'
+    )
     prompt = "Caption this shot of {metadata.title}."
     result = endpoint(
         server, caption_prompt=prompt, between_frames=between_frames, caption_frames=1
@@ -241,9 +223,9 @@ def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
 
 def test_a_caption_is_written_from_the_selected_frames_in_their_order(server: Any) -> None:
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.")
-    clips = [clip(*(frame(0, 30 + n) for n in range(count))) for count in (2, 5)]
+    clips = [frame_candidates(*(frame(0, 30 + n) for n in range(count))) for count in (2, 5)]
     operator = endpoint(server, caption_prompt="describe_clip.txt", caption_frames=3)
-    texts = operator(rows(clips))["text"].to_pylist()
+    texts = operator(candidates_batch(clips))["text"].to_pylist()
     assert texts == ["A bridge of [30, 31].", "A bridge of [30, 32, 34]."]
 
 
@@ -255,8 +237,10 @@ def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) ->
         32: (400, {}, b"too odd"),
     }
     server.default = lambda body: replies[widths(body)[0]]
-    clips = [clip(frame(0, width)) for width in replies] + [clip(b"no image")]
-    result = endpoint(server, caption_prompt="caption_clip.txt")(rows(clips))
+    clips = [frame_candidates(frame(0, width)) for width in replies] + [
+        frame_candidates(b"no image")
+    ]
+    result = endpoint(server, caption_prompt="caption_clip.txt")(candidates_batch(clips))
     assert error_types(result) == [None, None, "http_400", "unknown_format"]
     assert result["text"].to_pylist() == ["A red car.", None, None, None]
     assert result["checks"].to_pylist() == [[], [], None, None]
@@ -274,10 +258,10 @@ def test_a_bad_transition_costs_its_clip_no_other_text(server: Any) -> None:
         32: server.answer(""),
     }.get(widths(body)[0], server.answer(SAID))
     clips = [
-        clip(*(frame(0, width) for width in (30, 31, 32, 33, 34))),
-        clip(frame(0, 33), frame(0, 34)),
+        frame_candidates(*(frame(0, width) for width in (30, 31, 32, 33, 34))),
+        frame_candidates(frame(0, 33), frame(0, 34)),
     ]
-    result = endpoint(server)(rows(clips, ["Cup.", "A cup on a table."]))
+    result = endpoint(server)(candidates_batch(clips, ["Cup.", "A cup on a table."]))
     # As with captions, a refusal is an answer and not an error.
     assert error_types(result) == [None, None]
     assert texts(result) == [[None, None, None, SAID], [SAID]]
@@ -296,14 +280,18 @@ def dropped_checks(result: pa.Table) -> list[list[list[str]]]:
 
 def test_an_answer_that_repeats_the_label_of_a_frame_is_dropped(server: Any) -> None:
     server.default = lambda body: server.answer("The first frame, 5.8 s into the clip:")
-    batch = rows([clip(frame(0), frame(1))], ["A white cup stands on a wooden table."])
+    batch = candidates_batch(
+        [frame_candidates(frame(0), frame(1))], ["A white cup stands on a wooden table."]
+    )
     assert dropped_checks(endpoint(server)(batch))[0][0][-1] == "echo"
 
 
 def test_a_transition_in_another_language_fails_the_language_check(server: Any) -> None:
     pytest.importorskip("py3langid")
     server.default = lambda body: server.answer("Der Becher rutscht über den Tisch nach links.")
-    batch = rows([clip(frame(0), frame(1))], ["A white cup stands on a wooden table."])
+    batch = candidates_batch(
+        [frame_candidates(frame(0), frame(1))], ["A white cup stands on a wooden table."]
+    )
     assert dropped_checks(endpoint(server, language="en")(batch)) == [[["language"]]]
     assert dropped_checks(endpoint(server)(batch)) == [[]]
 
@@ -321,9 +309,13 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
 
     # Five clips start with the widths 30 to 34. Three more have an unreadable frame, a missing
     # frame and an earlier error.
-    clips: list[Any] = [clip(frame(0, w), frame(1), frame(2)) for w in range(30, 35)]
-    clips += [clip(frame(0), b"no image"), clip(frame(0), None), clip(frame(3), frame(4))]
-    batch = rows(clips, errors=[None] * 7 + [FAILED])
+    clips: list[Any] = [frame_candidates(frame(0, w), frame(1), frame(2)) for w in range(30, 35)]
+    clips += [
+        frame_candidates(frame(0), b"no image"),
+        frame_candidates(frame(0), None),
+        frame_candidates(frame(3), frame(4)),
+    ]
+    batch = candidates_batch(clips, errors=[None] * 7 + [FAILED])
     result = endpoint(server, max_retries=1)(batch)
     assert error_types(result) == [
         None,
@@ -346,8 +338,12 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
 def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswers) -> None:
     # The server fails the first request. The clips have five frames, two frames and one frame.
     server.replies = [(500, {}, b"down")]
-    clips = [clip(*(frame(i) for i in range(5))), clip(frame(3), frame(4)), clip(frame(7))]
-    batch = rows(clips)
+    clips = [
+        frame_candidates(*(frame(i) for i in range(5))),
+        frame_candidates(frame(3), frame(4)),
+        frame_candidates(frame(7)),
+    ]
+    batch = candidates_batch(clips)
     transitions = endpoint(server, concurrency=1, max_retries=0)
     first = transitions(batch)
     assert error_types(first) == ["http_500", None, None]
@@ -368,7 +364,9 @@ def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswer
     # Without requests, only stored answers are available.
     offline = dataclasses.replace(transitions, ask=False)
     assert offline(batch).equals(second)
-    assert error_types(offline(rows([clip(frame(8), frame(9))]))) == ["not_answered"]
+    assert error_types(offline(candidates_batch([frame_candidates(frame(8), frame(9))]))) == [
+        "not_answered"
+    ]
     assert len(server.requests) == 6
 
 
@@ -376,22 +374,28 @@ def test_equal_requests_are_sent_once(server: Any) -> None:
     first = frame(0)
     second = frame(1)
     clips = [
-        clip(first, second),
-        clip(first, second),
-        clip(second, first),
-        clip(first, second, every_s=4.0),
-        clip(first, second),
+        frame_candidates(first, second),
+        frame_candidates(first, second),
+        frame_candidates(second, first),
+        frame_candidates(first, second, every_s=4.0),
+        frame_candidates(first, second),
     ]
-    endpoint(server)(rows(clips, ["A cup."] * 4 + ["A cat."]))
+    endpoint(server)(candidates_batch(clips, ["A cup."] * 4 + ["A cat."]))
     # Only the first two clips have the same frames, order, times and caption.
     assert len(server.requests) == 4
 
 
 def test_frame_times_are_relative_to_the_start_of_the_clip(server: Any) -> None:
     frames = frame(0), frame(1)
-    clips = [clip(*frames, start_s=599.98), clip(*frames, every_s=0.5), clip(*frames, start_s=7.0)]
-    clips.append(clip(*frames, start_s=0.3))  # This file was cut to its span during the download.
-    endpoint(server, concurrency=1)(rows(clips, starts=[600.0, 0.0, None, 17.0]))
+    clips = [
+        frame_candidates(*frames, start_s=599.98),
+        frame_candidates(*frames, every_s=0.5),
+        frame_candidates(*frames, start_s=7.0),
+    ]
+    clips.append(
+        frame_candidates(*frames, start_s=0.3)
+    )  # This file was cut to its span during the download.
+    endpoint(server, concurrency=1)(candidates_batch(clips, starts=[600.0, 0.0, None, 17.0]))
 
     # The parts 0 and 2 of a request are labels such as "First frame, 0.0 s into the clip:".
     labels = [
@@ -411,10 +415,12 @@ def test_a_row_does_not_depend_on_its_neighbours(server: Any, seed: int) -> None
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.")
     rng = np.random.default_rng(seed)
     clips = [
-        clip(*(frame(0, int(width)) for width in rng.integers(20, 60, rng.integers(0, 4))))
+        frame_candidates(
+            *(frame(0, int(width)) for width in rng.integers(20, 60, rng.integers(0, 4)))
+        )
         for _ in range(6)
     ]
-    batch = rows(clips, ["A cat leaps." if rng.random() < 0.5 else None for _ in clips])
+    batch = candidates_batch(clips, ["A cat leaps." if rng.random() < 0.5 else None for _ in clips])
     transitions = endpoint(server)
     whole = transitions(batch)
     alone = pa.concat_tables([transitions(batch.slice(i, 1)) for i in range(len(clips))])
@@ -424,19 +430,19 @@ def test_a_row_does_not_depend_on_its_neighbours(server: Any, seed: int) -> None
 def test_values_of_the_sample_are_inserted_into_the_prompt(server: Any) -> None:
     prompt = "The video is {metadata.title}. What happens?"
     transitions = endpoint(server, prompt=prompt)
-    clips = [clip(frame(0), frame(1)), clip(frame(0))]
-    result = transitions(rows(clips, metadata='{"title": "Metropolis"}'))
+    clips = [frame_candidates(frame(0), frame(1)), frame_candidates(frame(0))]
+    result = transitions(candidates_batch(clips, metadata='{"title": "Metropolis"}'))
     assert error_types(result) == [None, None]
     sent_prompt = server.requests[0]["messages"][0]["content"][-1]["text"]
     assert sent_prompt == "The video is Metropolis. What happens?"
     # A missing value only fails the first clip, because a clip of one frame needs no request.
-    assert error_types(transitions(rows(clips))) == ["missing_variable", None]
+    assert error_types(transitions(candidates_batch(clips))) == ["missing_variable", None]
     strict = endpoint(server, prompt="It is {caption}. What happens?")
-    assert error_types(strict(rows(clips))) == ["no_caption", None]
+    assert error_types(strict(candidates_batch(clips))) == ["no_caption", None]
 
     # A value that is cut to `max_value_characters` is noted in the checks.
     truncating = endpoint(server, prompt=prompt, max_value_characters=5)
-    result = truncating(rows(clips[:1], metadata='{"title": "Metropolis"}'))
+    result = truncating(candidates_batch(clips[:1], metadata='{"title": "Metropolis"}'))
     assert dropped_checks(result) == [[["value_cut"]]]
 
 
@@ -468,7 +474,7 @@ def test_the_operator_is_built_from_a_recipe_pickled_and_fingerprinted(server: A
 
     # A pickled copy gives the same rows.
     copy = pickle.loads(pickle.dumps(transitions))
-    batch = rows([clip(frame(0), frame(1))])
+    batch = candidates_batch([frame_candidates(frame(0), frame(1))])
     assert copy(batch).equals(transitions(batch))
 
     # The fingerprint only changes with settings that can change the result.
@@ -486,9 +492,14 @@ def test_transformers_serve_describes_transitions_between_frames(qwen: tuple[str
     images = [decode((Path(data.data_dir) / name).read_bytes(), 256).rgb for name in names]
     first, second, third = (encode_jpeg(rgb, 95) for rgb in images)
     # The model has seen both images: another first or second image gives another text.
-    clips = [clip(first, second, third), clip(first, third), clip(second, first), clip(first)]
+    clips = [
+        frame_candidates(first, second, third),
+        frame_candidates(first, third),
+        frame_candidates(second, first),
+        frame_candidates(first),
+    ]
     transitions = Transitions(engine="openai", base_url=base_url, model=model, max_tokens=16)
-    result = transitions(rows(clips, ["Three images."] * 4))
+    result = transitions(candidates_batch(clips, ["Three images."] * 4))
     assert error_types(result) == [None] * 4
     # The answers are truncated, so they do not become transitions.
     answers = [row or [] for row in result["variants"].to_pylist()]
@@ -510,7 +521,7 @@ def test_transformers_serve_describes_transitions_between_frames(qwen: tuple[str
 
     # The margin of 64 tokens excludes a difference that only comes from the frames' labels.
     assert first_transitions[0]["num_prompt_tokens"] > single_image_tokens + 64
-    assert transitions(rows(clips, ["Three images."] * 4)).equals(result)
+    assert transitions(candidates_batch(clips, ["Three images."] * 4)).equals(result)
 
 
 @pytest.mark.parametrize(
@@ -528,5 +539,5 @@ def test_a_caption_that_does_not_fit_the_frames_is_dropped(siglip2, photos, answ
             between_frames=False,
             caption_encoder=ImageFeatures(siglip2),
         )
-        [row] = operator(rows([clip(frame, frame)], [None])).to_pylist()
+        [row] = operator(candidates_batch([frame_candidates(frame, frame)], [None])).to_pylist()
     assert (row["text"], row["error"]) == (answer if is_kept else None, None)

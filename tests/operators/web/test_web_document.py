@@ -14,16 +14,13 @@ from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
-from tests.operators.web.test_web_images import Files, batch, png, real
-from tests.operators.web.test_web_page import page
-
-__all__ = ["real"]  # a fixture
+from tests.operators.web.example_pages import Files, noise_png, page, page_batch
 
 FILES = {
-    **{f"{number}.png": png(300, 280, number) for number in range(3)},
-    "small.png": png(60, 60),
+    **{f"{number}.png": noise_png(300, 280, number) for number in range(3)},
+    "small.png": noise_png(60, 60),
     "bad.png": b"no image",
-    "copy.png": png(300, 280, 0),
+    "copy.png": noise_png(300, 280, 0),
 }
 
 
@@ -31,11 +28,11 @@ def documents(
     pages: list[bytes | None], files: Files, after: Files | None = None, **asked: Any
 ) -> list[dict[str, Any]]:
     """Judge the pages with ``files``, and then create documents with the files ``after``."""
-    judged = WebImages(clarity=None, **asked)(batch(pages, files))
+    judged = WebImages(clarity=None, **asked)(page_batch(pages, files))
     reloaded = judged.set_column(
         judged.column_names.index("page_images"),
         "page_images",
-        batch(pages, files if after is None else after)["page_images"],
+        page_batch(pages, files if after is None else after)["page_images"],
     )
     rows: list[dict[str, Any]] = WebDocument()(reloaded).to_pylist()
     return rows
@@ -45,10 +42,10 @@ def shown(row: dict[str, Any]) -> list[str]:
     return [s["text"] if s["kind"] == "text" else "image" for s in row["segments"]]
 
 
-def test_texts_and_images_become_segments_in_order(real: dict[str, bytes]) -> None:
+def test_texts_and_images_become_segments_in_order(real_images: dict[str, bytes]) -> None:
     # The image gone.jpg does not exist, so the texts around it are joined.
     data = page("One.", "coffee.png", "Two.", "gone.jpg", "Three.", ("Four.", "rocket.jpg"))
-    [row] = documents([data], real)
+    [row] = documents([data], real_images)
     assert row["error"] is None
     assert (row["task"], row["sample_ids"]) == ("interleaved", ["s0"])
     assert shown(row) == ["One.", "image", "Two.\n\nThree.\n\nFour.", "image"]
@@ -58,7 +55,7 @@ def test_texts_and_images_become_segments_in_order(real: dict[str, bytes]) -> No
 
     # Each image gets the size of the nearest schedule at level 256, and loses less than 8%.
     for segment, name in ((row["segments"][1], "coffee.png"), (row["segments"][3], "rocket.jpg")):
-        width, height = Image.open(io.BytesIO(real[name])).size
+        width, height = Image.open(io.BytesIO(real_images[name])).size
         size = nearest_row(height, width).image_size(256)
         assert (segment["height"], segment["width"]) == size
         image = Image.open(io.BytesIO(segment["image"]))
@@ -85,7 +82,7 @@ def test_order_is_kept_and_nothing_is_lost_without_a_reason(
 ) -> None:
     data = page(*written)
     operator = WebImages(clarity=None, min_side=100, max_images=max_images)
-    [row] = operator(batch([data], FILES, max_images)).to_pylist()
+    [row] = operator(page_batch([data], FILES, max_images)).to_pylist()
 
     # Each member of the page becomes a (text, image name) pair, as in `page`.
     pairs = [
@@ -129,7 +126,7 @@ def test_a_document_fails_if_an_image_changed_or_vanished_after_judging() -> Non
 
     # The images are judged with `FILES`, and read again after 0.png got other content.
     changed, unchanged = documents(
-        [data, page("1.png")], FILES, FILES | {"0.png": png(300, 280, 9)}
+        [data, page("1.png")], FILES, FILES | {"0.png": noise_png(300, 280, 9)}
     )
     assert changed["error"]["type"] == "changed"
 
@@ -145,7 +142,7 @@ def test_a_document_fails_if_an_image_changed_or_vanished_after_judging() -> Non
 
 def test_images_that_do_not_fit_the_level_are_left_out() -> None:
     files = {
-        f"{w}x{h}.png": png(w, h, w * h)
+        f"{w}x{h}.png": noise_png(w, h, w * h)
         for w, h in ((255, 256), (256, 256), (128, 512), (512, 127), (400, 208), (2100, 260))
     }
     rows = documents([page("0.png", name) for name in files], FILES | files)
@@ -157,7 +154,9 @@ def test_images_that_do_not_fit_the_level_are_left_out() -> None:
 
 def test_earlier_errors_are_kept_and_an_empty_batch_is_accepted() -> None:
     earlier_error = {"stage": "load", "type": "missing", "message": "m"}
-    rows = WebImages(clarity=None)(batch([None, page("Fine.")], {}, errors=[earlier_error, None]))
+    rows = WebImages(clarity=None)(
+        page_batch([None, page("Fine.")], {}, errors=[earlier_error, None])
+    )
     failed, valid = WebDocument()(rows).to_pylist()
     assert (failed["error"], failed["segments"], failed["sample_ids"]) == (
         earlier_error,
@@ -165,7 +164,7 @@ def test_earlier_errors_are_kept_and_an_empty_batch_is_accepted() -> None:
         ["s0"],
     )
     assert valid["error"] is None
-    empty = WebImages(clarity=None)(batch([], {}))
+    empty = WebImages(clarity=None)(page_batch([], {}))
     assert WebDocument()(empty).num_rows == 0
     assert empty.schema.field("page_images").type == pa.list_(PAGE_IMAGE_TYPE)
 

@@ -1,15 +1,13 @@
 """Verdicts on the images of web documents."""
 
 import io
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
 import pytest
-from PIL import Image, ImageFilter
+from PIL import Image
 
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import ERROR_TYPE
@@ -17,77 +15,21 @@ from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity, clarity
 from nextscale.operators.image.image_classifier import ImageClassifier
 from nextscale.operators.image.probe import Probe
-from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web import web_images
 from nextscale.operators.web.web_images import WebImages
-from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE, parse, wanted_images
-from tests.operators.web.test_web_page import page
-
-MISSING = {"stage": "load", "type": "missing", "message": "gone"}
-Files = Mapping[str, bytes]
-
-
-def batch(
-    pages: Sequence[bytes | None], files: Files, max_images: int = 100, errors: Any = None
-) -> pa.Table:
-    """Rows as their input gives them: each with the files of its images."""
-    images: list[list[dict[str, Any]]] = []
-    for data in pages:
-        try:
-            wanted = wanted_images(parse(data), max_images)
-        except TextError:
-            wanted = []
-        images.append(
-            [
-                {
-                    "place": place,
-                    "data": files.get(name),
-                    "error": None if name in files else MISSING,
-                }
-                for place, name in wanted
-            ]
-        )
-    count = range(len(pages))
-    return pa.table(
-        {
-            "doc_id": pa.array([f"d{i}" for i in count], pa.string()),
-            "sample_id": pa.array([f"s{i}" for i in count], pa.string()),
-            "source": pa.array(["web" for _ in count], pa.string()),
-            "task": pa.array(["interleaved" for _ in count], pa.string()),
-            "bytes": pa.array(pages, pa.large_binary()),
-            "page_images": pa.array(images, pa.list_(PAGE_IMAGE_TYPE)),
-            "error": pa.array(errors or [None for _ in count], ERROR_TYPE),
-        }
-    )
-
-
-def png(width: int, height: int, seed: int = 0) -> bytes:
-    """Noise, which no two seeds share."""
-    noise = np.random.default_rng(seed).integers(0, 256, (height, width, 3), np.uint8)
-    buffer = io.BytesIO()
-    Image.fromarray(noise).save(buffer, "PNG")
-    return buffer.getvalue()
+from tests.operators.web.example_pages import noise_png, page, page_batch
 
 
 def reasons(row: dict[str, Any]) -> list[str | None]:
     return [image["reason"] for image in row["images"]]
 
 
-@pytest.fixture(scope="session")
-def real(photos: Path) -> dict[str, bytes]:
-    """Images by name, and a blurred one."""
-    files = {file.name: file.read_bytes() for file in photos.glob("*.[jp][pn]g")}
-    soft = io.BytesIO()
-    Image.open(photos / "chelsea.png").filter(ImageFilter.GaussianBlur(8)).save(soft, "PNG")
-    return files | {"soft.png": soft.getvalue()}
-
-
-def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> None:
+def test_images_are_judged_in_order_by_the_operators(real_images: dict[str, bytes]) -> None:
     operator = WebImages(aesthetics=Aesthetics(), min_clarity=0.5, min_aesthetic=4.0)
 
     # soft.png is blurred, gone.jpg does not exist, and coffee.png appears twice.
     names = ["coffee.png", "soft.png", "gone.jpg", "rocket.jpg", "coffee.png"]
-    [row] = operator(batch([page("Before.", *names, "After.")], real)).to_pylist()
+    [row] = operator(page_batch([page("Before.", *names, "After.")], real_images)).to_pylist()
     assert (row["error"], row["num_images"], row["num_images_kept"]) == (None, 5, 2)
     assert [image["name"] for image in row["images"]] == names
     assert [image["place"] for image in row["images"]] == [1, 2, 3, 4, 5]
@@ -95,7 +37,9 @@ def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> 
     assert [image["kept"] for image in row["images"]] == [True, False, False, True, False]
 
     # Both uses of coffee.png have the values that the operators give for this image alone.
-    probed = Probe()(pa.table({"bytes": [real["coffee.png"]], "error": pa.nulls(1, ERROR_TYPE)}))
+    probed = Probe()(
+        pa.table({"bytes": [real_images["coffee.png"]], "error": pa.nulls(1, ERROR_TYPE)})
+    )
     expected = Aesthetics()(Clarity()(probed)).to_pylist()[0]
     for name in ("width", "height", "sha256", "clarity", "aesthetic"):
         assert row["images"][0][name] == row["images"][4][name] == expected[name]
@@ -105,24 +49,26 @@ def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> 
     assert row["images"][2]["width"] is None
 
 
-def test_an_image_is_rejected_for_the_first_reason_that_applies(real: dict[str, bytes]) -> None:
+def test_an_image_is_rejected_for_the_first_reason_that_applies(
+    real_images: dict[str, bytes],
+) -> None:
     files = {
-        "tiny.png": png(40, 40),
-        "wide.png": png(1000, 300),
-        "below.png": png(200, 200, 1),
-        "line.png": png(4000, 400, 2),
-        "cut.jpg": real["rocket.jpg"][:4000],
+        "tiny.png": noise_png(40, 40),
+        "wide.png": noise_png(1000, 300),
+        "below.png": noise_png(200, 200, 1),
+        "line.png": noise_png(4000, 400, 2),
+        "cut.jpg": real_images["rocket.jpg"][:4000],
         "page.jpg": b"<html></html>",
         "empty.png": b"",
-        "same.png": png(300, 300, 3),
-        "copy.png": png(300, 300, 3),
-        "tiny again.png": png(40, 40),
+        "same.png": noise_png(300, 300, 3),
+        "copy.png": noise_png(300, 300, 3),
+        "tiny again.png": noise_png(40, 40),
     }
 
     # late.png does not exist, and is the eleventh image of the page.
     data = page(*files, "late.png")
     strict = WebImages(min_side=100, max_ratio=3, max_images=10)
-    [row] = strict(batch([data], files, 10)).to_pylist()
+    [row] = strict(page_batch([data], files, 10)).to_pylist()
 
     # The reasons are in the order of `files`. None means that the image is kept.
     expected = ["too_small", "extreme_shape", None, "extreme_shape"]
@@ -131,7 +77,7 @@ def test_an_image_is_rejected_for_the_first_reason_that_applies(real: dict[str, 
     assert row["num_images_kept"] == 2
 
     # Without limits, all readable images are kept.
-    [row] = WebImages(clarity=None, min_side=None)(batch([data], files)).to_pylist()
+    [row] = WebImages(clarity=None, min_side=None)(page_batch([data], files)).to_pylist()
     expected = [None, None, None, None, *expected[4:9], "repeated", "missing"]
     assert reasons(row) == expected
     assert all(image["clarity"] is None for image in row["images"])
@@ -169,7 +115,7 @@ def test_operators_with_the_same_encoder_run_it_once() -> None:
     encoders: Any = {"aesthetics": OnTower("aesthetic"), "nsfw": OnTower("nsfw")}
     operator = WebImages(clarity=None, min_aesthetic=100.0, max_nsfw=200.0, **encoders)
     files = {f"{n}.png": grey(level) for n, level in enumerate((50, 150, 250))}
-    [row] = operator(batch([page(*files)], files)).to_pylist()
+    [row] = operator(page_batch([page(*files)], files)).to_pylist()
     assert reasons(row) == ["not_aesthetic", None, "nsfw"]
     assert [image["aesthetic"] for image in row["images"]] == [50.0, 150.0, 250.0]
     assert [image["nsfw"] for image in row["images"]] == [50.0, 150.0, 250.0]
@@ -190,7 +136,7 @@ def test_an_image_without_a_needed_score_is_rejected() -> None:
     # The score is NaN, which only rejects the image if a minimum is set.
     for min_aesthetic, reason in ((None, None), (4.0, "aesthetic:missing")):
         operator = WebImages(clarity=None, min_aesthetic=min_aesthetic, **scores)
-        [row] = operator(batch([page(*files)], files)).to_pylist()
+        [row] = operator(page_batch([page(*files)], files)).to_pylist()
         assert reasons(row) == [reason]
 
 
@@ -202,35 +148,35 @@ def grey(level: int) -> bytes:
 
 def test_a_repeat_of_a_missing_image_is_missing_too() -> None:
     data = page("a.png", "text", "a.png", "b.png")
-    [row] = WebImages(clarity=None)(batch([data], {})).to_pylist()
+    [row] = WebImages(clarity=None)(page_batch([data], {})).to_pylist()
     assert reasons(row) == ["missing"] * 3
     # An equal image in another document is not a repetition.
     first, second = WebImages(clarity=None)(
-        batch([page("a.png"), page("a.png")], {"a.png": png(30, 30)})
+        page_batch([page("a.png"), page("a.png")], {"a.png": noise_png(30, 30)})
     ).to_pylist()
     assert reasons(first) == reasons(second) == [None]
 
 
 @pytest.mark.integration
 def test_results_do_not_depend_on_neighbours_or_chunks(
-    real: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
+    real_images: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    names = sorted(real)[:4]
+    names = sorted(real_images)[:4]
     pages = [page(*names[i:], "words", *names[:i]) for i in range(3)]
     operator = WebImages(aesthetics=Aesthetics(), min_clarity=0.5)
-    together = operator(batch(pages, real)).to_pylist()
+    together = operator(page_batch(pages, real_images)).to_pylist()
 
     # Each page is now judged alone, with only two images decoded at a time.
     monkeypatch.setattr(web_images, "_DECODED_IMAGES", 2)
     for number, data in enumerate(pages):
-        [alone] = operator(batch([data], real)).to_pylist()
+        [alone] = operator(page_batch([data], real_images)).to_pylist()
         assert alone["images"] == together[number]["images"]
         assert alone["sha256"] == together[number]["sha256"]
 
 
 def test_documents_with_the_same_texts_and_images_have_the_same_hash() -> None:
     # a.png and b.png have the same content, and c.png has another seed.
-    files = {"a.png": png(30, 30), "b.png": png(30, 30), "c.png": png(30, 30, 1)}
+    files = {"a.png": noise_png(30, 30), "b.png": noise_png(30, 30), "c.png": noise_png(30, 30, 1)}
     pages = [
         page("One  text.\n", "a.png"),
         page("One text.", "b.png"),  # Only the name and the whitespace differ.
@@ -238,7 +184,7 @@ def test_documents_with_the_same_texts_and_images_have_the_same_hash() -> None:
         page("a.png", "One text."),
         page("One text."),
     ]
-    rows = WebImages(clarity=None)(batch(pages, files)).to_pylist()
+    rows = WebImages(clarity=None)(page_batch(pages, files)).to_pylist()
     hashes = [row["sha256"] for row in rows]
     assert hashes[0] == hashes[1]
 
@@ -247,7 +193,7 @@ def test_documents_with_the_same_texts_and_images_have_the_same_hash() -> None:
 
 
 def test_an_invalid_document_fails_only_its_row() -> None:
-    bad, missing, valid = WebImages()(batch([b"{", None, page("Fine.")], {})).to_pylist()
+    bad, missing, valid = WebImages()(page_batch([b"{", None, page("Fine.")], {})).to_pylist()
     assert (bad["error"]["stage"], bad["error"]["type"]) == ("web", "bad_json")
     assert missing["error"]["type"] == "missing_bytes"
     assert (bad["images"], bad["num_images"], bad["sha256"]) == (None, None, None)
@@ -256,19 +202,19 @@ def test_an_invalid_document_fails_only_its_row() -> None:
 
 def test_failed_rows_stay_as_they_are() -> None:
     earlier_error = {"stage": "load", "type": "missing", "message": "m"}
-    [row] = WebImages()(batch([page("a.png")], {}, errors=[earlier_error])).to_pylist()
+    [row] = WebImages()(page_batch([page("a.png")], {}, errors=[earlier_error])).to_pylist()
     assert row["error"] == earlier_error
     assert row["images"] is None
-    assert WebImages()(batch([], {})).num_rows == 0
+    assert WebImages()(page_batch([], {})).num_rows == 0
 
 
 def test_hostile_documents_keep_their_order() -> None:
     names = [f"{number}.png" for number in range(10_000)]
     long_text = "x" * 1_000_000
     odd_names = ["\0.png", "../../etc/passwd.png", "https://example.com/a.png", f"{long_text}.png"]
-    files = {name: png(30, 30, number) for number, name in enumerate(names[:5])}
+    files = {name: noise_png(30, 30, number) for number, name in enumerate(names[:5])}
     many_images, odd_images = WebImages(clarity=None, max_images=7)(
-        batch(
+        page_batch(
             [page(*names, long_text), page(long_text, *odd_names, (long_text, "0.png"))], files, 7
         )
     ).to_pylist()
@@ -302,6 +248,6 @@ def test_invalid_limits_are_refused(settings: dict[str, Any], message: str) -> N
 
 
 def test_clarity_is_measured_as_for_a_standalone_image() -> None:
-    noise = np.asarray(Image.open(io.BytesIO(png(300, 300))))
-    [row] = WebImages()(batch([page("a.png")], {"a.png": png(300, 300)})).to_pylist()
+    noise = np.asarray(Image.open(io.BytesIO(noise_png(300, 300))))
+    [row] = WebImages()(page_batch([page("a.png")], {"a.png": noise_png(300, 300)})).to_pylist()
     assert row["images"][0]["clarity"] == pytest.approx(clarity(noise), rel=1e-6)

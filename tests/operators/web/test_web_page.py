@@ -9,17 +9,7 @@ from hypothesis import strategies as st
 
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_page import PagePart, content_hash, parse, wanted_images
-
-
-def page(*members: str | tuple[str | None, str | None]) -> bytes:
-    """Return a page of image names (.png, .jpg), texts, and (text, image) pairs."""
-    pairs = [
-        m if isinstance(m, tuple) else (None, m) if m.endswith((".png", ".jpg")) else (m, None)
-        for m in members
-    ]
-    texts = [text for text, _ in pairs]
-    images = [image for _, image in pairs]
-    return json.dumps({"texts": texts, "images": images}).encode()
+from tests.operators.web.example_pages import page
 
 
 def test_parts_keep_their_positions_and_empty_parts_are_dropped() -> None:

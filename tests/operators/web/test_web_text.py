@@ -10,7 +10,7 @@ from nextscale.operators.text.language import Language
 from nextscale.operators.text.minhash import Minhash
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.web.web_text import WebText
-from tests.operators.web.test_web_page import page
+from tests.operators.web.example_pages import page
 
 
 def batch(pages: list[bytes | None]) -> pa.Table:

@@ -31,7 +31,7 @@ from nextscale.pipelines.engine.progress import UnitProgress
 from nextscale.pipelines.engine.session import is_ray_faster, lazy_session
 from nextscale.pipelines.engine.tasks import parallel_map
 from tests.pipelines.conftest import this_process
-from tests.pipelines.engine.test_resume import Hash, computed, content, make_phase
+from tests.pipelines.engine.hash_phase import Hash, computed_rows, make_phase, part_hashes
 
 ROOT = Path(__file__).parents[3]
 
@@ -78,9 +78,9 @@ def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
         with this_process(), lazy_session(num_cpus=2):
             record = run_phase(storage, phase)
             assert session.uses_ray() == (name == "moved")  # Ray stays for later work.
-        assert set(computed(log).values()) == {1}
+        assert set(computed_rows(log).values()) == {1}
         num_local_rows = log.read_text().count(f"{os.getpid()} ")
-        return content(storage), num_local_rows, run_of(storage, record)
+        return part_hashes(storage), num_local_rows, run_of(storage, record)
 
     # A short phase computes all of its 22 rows in this process.
     parts, num_local_rows, record = run("here")
@@ -103,7 +103,8 @@ def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
 CRASH = """
 import sys
 from nextscale.infra.store.storage import Storage
-from tests.pipelines.engine.test_resume import make_phase, run_phase
+from nextscale.pipelines.engine.execution import run_phase
+from tests.pipelines.engine.hash_phase import make_phase
 run_phase(Storage(sys.argv[1]), make_phase(sys.argv[2], poison=True))
 """
 
@@ -115,7 +116,7 @@ def test_after_a_row_crashes_the_command_the_next_run_fails_only_that_row(tmp_pa
     # With `poison=True`, which the script also sets, one row makes the operator end its process.
     crashed = run_python(CRASH, storage.root, log)
     # The process exits at the sixth of the 22 rows.
-    assert (crashed.returncode, crashed.stderr, computed(log).total()) == (1, "", 5)
+    assert (crashed.returncode, crashed.stderr, computed_rows(log).total()) == (1, "", 5)
     with this_process(), lazy_session():
         record = run_phase(storage, make_phase(log, poison=True))
     assert (record.num_rows, record.num_failed) == (22, 1)

@@ -23,7 +23,7 @@ from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.unit_types import new_unit
 from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.engine.workers import UnitWorker
-from tests.pipelines.engine.test_resume import Hash, computed, content, make_phase
+from tests.pipelines.engine.hash_phase import Hash, computed_rows, make_phase, part_hashes
 
 
 class StoppedError(Exception):
@@ -53,7 +53,7 @@ def test_only_slow_rows_start_ray(
 
     # The clock advances by `loading_s` once, and by `row_s` for each computed row.
     def simulated_time():
-        num_rows = computed(tmp_path / "log").total()
+        num_rows = computed_rows(tmp_path / "log").total()
         return loading_s + num_rows * row_s if num_rows else 0
 
     monkeypatch.setattr(in_process, "time", SimpleNamespace(monotonic=simulated_time))
@@ -64,7 +64,7 @@ def test_only_slow_rows_start_ray(
     # With 60 GB per worker, only one worker fits into the 100 GB, so Ray would save no time.
     with lazy_session(num_cpus=16), suppress(StoppedError):
         run_phase(Storage(str(tmp_path)), replace(phase, pool=Pool(memory_gb=memory_gb)))
-    assert computed(tmp_path / "log").total() == rows_before_ray
+    assert computed_rows(tmp_path / "log").total() == rows_before_ray
 
 
 @pytest.mark.parametrize(("num_rows", "num_units"), [(5, 5), (62, 16), (25_600, 100)])
@@ -87,7 +87,7 @@ def test_a_run_resumes_from_units_of_any_size(phase, tmp_path):
     fresh = Storage(str(tmp_path / "fresh"))
     run_phase(fresh, phase)
     # The units above cover 5 of the 22 rows: 2, 3, 4, 9 and 10.
-    assert (content(storage), costs.amounts["rows_computed"]) == (content(fresh), 22 - 5)
+    assert (part_hashes(storage), costs.amounts["rows_computed"]) == (part_hashes(fresh), 22 - 5)
 
 
 @pytest.mark.usefixtures("ray_session")
@@ -99,7 +99,7 @@ def test_divided_units_have_the_same_bytes_on_ray(phase, tmp_path):
     run_phase(whole, replace(phase, pool=Pool(workers=1)))
     # The session has 4 CPUs, and the default pool divides the 22 rows into more units than that.
     assert costs.amounts["units"] > 4
-    assert content(divided) == content(whole)
+    assert part_hashes(divided) == part_hashes(whole)
 
 
 @cache_models(1)
@@ -135,7 +135,7 @@ def test_threads_share_a_model_until_its_phase_ends(phase, tmp_path):
             run_phase(storage, replace(phase, operators=(Project(""),)))
             # The phase has freed the cached model.
             assert weights() is None
-        return content(storage)
+        return part_hashes(storage)
 
     # The barrier only opens if two batches run at the same time.
     Project.barriers.extend([threading.Barrier(2)] * 2)

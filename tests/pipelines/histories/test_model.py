@@ -201,15 +201,6 @@ TAKEDOWNS = {
         ],
     ),
 }
-TWO_STAGES = History(
-    "image_folder",
-    [
-        ("add_file", "file-1", 3),
-        ("pack", "outdated=stop"),
-        ("train",),
-        ("forget", "file-1", 0, False),
-    ],
-)
 
 
 @pytest.mark.parametrize("name", nightly_except(TAKEDOWNS, "a file in other modalities"))
@@ -224,8 +215,14 @@ def test_a_takedown_names_both_stages_of_a_training_run(tmp_path):
     """`replay` checks that `forget` names the checkpoints of each stage that saw the sample."""
     code = """
 from pathlib import Path
-from tests.pipelines.histories.test_model import TWO_STAGES, replay
-replay(TWO_STAGES, Path(sys.argv[1]))
+from tests.pipelines.histories.replay import History, replay
+operations = [
+    ("add_file", "file-1", 3),
+    ("pack", "outdated=stop"),
+    ("train",),
+    ("forget", "file-1", 0, False),
+]
+replay(History("image_folder", operations), Path(sys.argv[1]))
 """
     # The history packs, trains and forgets a sample in another process.
     run_code(code, tmp_path)

@@ -14,7 +14,7 @@ from nextscale.pipelines.sources.formats import json_records
 from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import Annotations, Source
 from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
-from tests.pipelines.sources.test_pair_formats import lines, parquet, tar
+from tests.pipelines.sources.source_files import jsonl, parquet, tar
 
 FILES = {"a.jpg": b"a", "b.jpg": b"b"}
 ROWS = [{"image": "a.jpg"}, {"image": "b.jpg"}]
@@ -22,7 +22,7 @@ CONTAINERS = {
     "folder": FILES,
     "webdataset": {"0.tar": tar(FILES)},
     "parquet": FILES | {"t.parquet": parquet(*ROWS)},
-    "jsonl": FILES | {"t.jsonl": lines(*ROWS)},
+    "jsonl": FILES | {"t.jsonl": jsonl(*ROWS)},
     "csv": FILES | {"t.csv": b"image\na.jpg\nb.jpg"},
     "list": FILES | {"t.txt": b"image\na.jpg\nb.jpg"},
 }

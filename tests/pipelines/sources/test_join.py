@@ -32,7 +32,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
-from tests.pipelines.sources.test_pair_formats import lines, parquet, tar
+from tests.pipelines.sources.source_files import jsonl, parquet, tar
 
 BY_UID = {"by": "id", "column": "uid", "id_column": "uid"}
 UIDS = [hashlib.md5(bytes([number])).hexdigest() for number in range(6)]
@@ -121,7 +121,7 @@ def test_a_row_only_matches_by_the_key_that_the_recipe_states(tmp_path, kind, by
     others = {other for other in names if other.count("/") != name.removeprefix("./").count("/")}
     rows = [{"file_name": other, "caption": "Wrong."} for other in sorted(others)]
     source = Storage(str(tmp_path / "source"))
-    source.write("t.jsonl", lines(*rows, {"file_name": name, "caption": "Right."}))
+    source.write("t.jsonl", jsonl(*rows, {"file_name": name, "caption": "Right."}))
     for path, data in (files if kind == "folder" else {"0.tar": tar(files)}).items():
         source.write(path, data)
     samples = joined(source.root, tmp_path / "workspace", {"path": "t.jsonl", "by": by}, kind=kind)
@@ -134,7 +134,7 @@ def test_a_name_of_several_samples_is_an_error_in_any_row(put, workspace, kind):
     if kind == "webdataset":
         files = {f"{name}.tar": tar({"7.jpg": b"image"}) for name in "ab"}
     rows = [{"file_name": f"{number}.jpg", "caption": "A cat."} for number in range(500, 0, -1)]
-    root = put(files | {"t.jsonl": lines(*rows)})
+    root = put(files | {"t.jsonl": jsonl(*rows)})
     with pytest.raises(ConfigError, match=r"is not unique, because a(\.tar)?/7.* and b(\.tar)?/7"):
         joined(root, workspace, {"path": "t.jsonl", "by": "name"}, kind=kind)
 
@@ -150,7 +150,7 @@ def test_ids_that_each_shard_numbers_anew_need_a_table_for_each_shard(tmp_path, 
             "text": {"text": f"Text {number}."},
             "conversation": conversation([f"{number}.jpg"], "A cat."),
         }
-        source.write(f"{number}.jsonl", lines({"uid": 0, "shard": number} | content[media]))
+        source.write(f"{number}.jsonl", jsonl({"uid": 0, "shard": number} | content[media]))
     for number in range(num_tables):
         source.write(f"../m/{number}.parquet", parquet({"uid": 0, "rating": number}))
     settings = {"kind": "jsonl", "media": media}
@@ -166,7 +166,7 @@ def test_ids_that_each_shard_numbers_anew_need_a_table_for_each_shard(tmp_path, 
 
 def test_an_edit_does_not_get_the_instruction_that_has_produced_its_input(put, workspace):
     edits = [{"before": "0.jpg", "after": "1.jpg"}, {"before": "1.jpg", "after": "2.jpg"}]
-    files = {f"{number}.jpg": b"image" for number in range(3)} | {"edits.jsonl": lines(*edits)}
+    files = {f"{number}.jpg": b"image" for number in range(3)} | {"edits.jsonl": jsonl(*edits)}
     root = put(files | {"t.csv": b"file_name,caption\n1.jpg,Add a hat."})
     columns = PairColumns(images=("before", "after"), instruction="")
     samples = joined(root, workspace, {"path": "t.csv"}, kind="pairs", columns=columns)
@@ -176,7 +176,7 @@ def test_an_edit_does_not_get_the_instruction_that_has_produced_its_input(put, w
 
 def test_each_tar_only_gets_the_rows_of_its_own_table(put, workspace):
     files = {f"{name}.tar": tar({"0.jpg": b"image"}) for name in "abc"}
-    files |= {f"{name}.jsonl": lines({"file_name": "0.jpg", "caption": name}) for name in "bc"}
+    files |= {f"{name}.jsonl": jsonl({"file_name": "0.jpg", "caption": name}) for name in "bc"}
     samples = joined(
         put(files), workspace, {"path": "{shard}.jsonl", "by": "name"}, kind="webdataset"
     )
@@ -189,7 +189,7 @@ def test_each_tar_only_gets_the_rows_of_its_own_table(put, workspace):
 )
 def test_a_named_caption_wins_and_the_other_stays_available(put, workspace, column, caption, other):
     row = {"file_name": "a.jpg", "caption": "New.", "score": 1, "owner": "table"}
-    files = {"a.jpg": b"a", "a.txt": b"Old.", "a.json": b'{"owner": "own"}', "t.jsonl": lines(row)}
+    files = {"a.jpg": b"a", "a.txt": b"Old.", "a.json": b'{"owner": "own"}', "t.jsonl": jsonl(row)}
     [sample] = joined(put(files), workspace, {"path": "t.jsonl", "caption_column": column}).values()
     assert sample["caption"] == caption
     assert json.loads(sample["metadata"]) == {"owner": "own", "score": 1} | other
@@ -198,12 +198,12 @@ def test_a_named_caption_wins_and_the_other_stays_available(put, workspace, colu
 @pytest.mark.parametrize(
     ("table", "settings", "message"),
     [
-        (lines({"file_name": "b.jpg"}), {}, "'b.jpg', is the path of a sample, such as 'a.jpg'"),
-        (lines({"file_name": "a"}), {}, "set `by: stem`$"),
-        (lines({"file_name": "a.jpg"}) + b"\n{oops", {"subset": True}, "row 2 is damaged"),
-        (lines({"file_name": "a.jpg"}) + b'\n{"file_name": "b', {}, "row 2 is damaged"),
-        (lines(*[{"file_name": "a.jpg"}] * 2), {}, "row 1 and t.jsonl row 2 .*several_captions"),
-        (lines(*[{"file_name": "a.jpg"}] * 2), {"several_captions": True}, "have it: remove one$"),
+        (jsonl({"file_name": "b.jpg"}), {}, "'b.jpg', is the path of a sample, such as 'a.jpg'"),
+        (jsonl({"file_name": "a"}), {}, "set `by: stem`$"),
+        (jsonl({"file_name": "a.jpg"}) + b"\n{oops", {"subset": True}, "row 2 is damaged"),
+        (jsonl({"file_name": "a.jpg"}) + b'\n{"file_name": "b', {}, "row 2 is damaged"),
+        (jsonl(*[{"file_name": "a.jpg"}] * 2), {}, "row 1 and t.jsonl row 2 .*several_captions"),
+        (jsonl(*[{"file_name": "a.jpg"}] * 2), {"several_captions": True}, "have it: remove one$"),
     ],
 )
 def test_a_join_that_cannot_be_right_stops_the_run(put, workspace, table, settings, message):
@@ -352,7 +352,7 @@ def test_nulls_are_no_values_and_a_different_value_is_reported(put, workspace, c
 def test_a_joined_caption_replaces_a_garbled_one(put, workspace):
     files = {f"{name}.jpg": b"image" for name in "ab"}
     files |= {f"{name}.txt": "A caf\ufffd.".encode() for name in "ab"}
-    root = put(files | {"t.jsonl": lines({"file_name": "a.jpg", "caption": "A café."})})
+    root = put(files | {"t.jsonl": jsonl({"file_name": "a.jpg", "caption": "A café."})})
     samples = joined(root, workspace, {"path": "t.jsonl"})
     assert (samples["a.jpg"]["caption"], samples["a.jpg"]["error"]) == ("A café.", None)
     assert samples["b.jpg"]["error"]["type"] == "bad_text"
@@ -502,7 +502,7 @@ def test_a_table_of_licences_computes_no_video_again(tmp_path, monkeypatch, shot
     "row", [{"name": "b.jpg", "new": "B."}, {"file_name": "b.jpg", "old": "B."}]
 )
 def test_each_table_of_a_folder_needs_the_named_columns(put, workspace, row):
-    tables = {"t/0.jsonl": lines({"file_name": "a.jpg", "new": "A."}), "t/1.jsonl": lines(row)}
+    tables = {"t/0.jsonl": jsonl({"file_name": "a.jpg", "new": "A."}), "t/1.jsonl": jsonl(row)}
     root = put(tables | {"a.jpg": b"a", "b.jpg": b"b"})
     with pytest.raises(ConfigError, match=r"no row of 1.jsonl has a `(file_name|new)`"):
         joined(root, workspace, {"path": "t", "caption_column": "new"})
@@ -511,7 +511,7 @@ def test_each_table_of_a_folder_needs_the_named_columns(put, workspace, row):
 @pytest.mark.parametrize(("media", "value"), [("text", "A caf\ufffd."), ("image", True)])
 def test_a_column_that_is_no_caption_is_metadata(put, workspace, media, value):
     sample = {"uid": 1} | ({"text": "A text."} if media == "text" else {"image": "a.jpg"})
-    root = put({"s.jsonl": lines(sample), "t.parquet": parquet({"uid": 1, "prompt": value})})
+    root = put({"s.jsonl": jsonl(sample), "t.parquet": parquet({"uid": 1, "prompt": value})})
     samples = joined(root, workspace, {"path": "t.parquet"} | BY_UID, kind="jsonl", media=media)
     [row] = samples.values()
     assert (row["error"], json.loads(row["metadata"])["prompt"]) == (None, value)
@@ -520,7 +520,7 @@ def test_a_column_that_is_no_caption_is_metadata(put, workspace, media, value):
 def test_the_turns_of_one_record_share_its_fields_but_no_instruction(put, workspace):
     record = {"uid": 1, "images": ["0.jpg", "1.jpg", "2.jpg"], "edits": ["Add.", "Remove."]}
     tables = {"a.csv": b"uid,licence\n1,CC0", "b.csv": b"uid,caption\n1,Add a hat."}
-    root = put(tables | {"edits.jsonl": lines(record)})
+    root = put(tables | {"edits.jsonl": jsonl(record)})
     columns = PairColumns(images=("images",), instruction="edits.{previous}")
     settings = {"kind": "jsonl", "media": "pair", "columns": columns}
     turns = joined(root, workspace, {"path": "a.csv"} | BY_UID, **settings).values()

@@ -2,11 +2,8 @@
 
 import io
 import json
-import tarfile
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
@@ -20,40 +17,19 @@ from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source, find_modality
 from nextscale.pipelines.tools.workspace.layouts.detect import detect_layout
 from nextscale.pipelines.tools.workspace.layouts.survey import Survey
-
-
-def image(level, size=(32, 24)):
-    """A file whose grey level identifies it."""
-    file = io.BytesIO()
-    Image.new("RGB", size, (level,) * 3).save(file, "PNG")
-    return file.getvalue()
-
-
-A, B, C, D = (image(level) for level in (10, 20, 30, 40))
+from tests.pipelines.sources.source_files import (
+    IMAGE_A,
+    IMAGE_B,
+    IMAGE_C,
+    IMAGE_D,
+    jsonl,
+    parquet,
+    tar,
+)
 
 
 def array(*rows):
     return json.dumps(rows).encode()
-
-
-def lines(*rows):
-    return "\n".join(map(json.dumps, rows)).encode()
-
-
-def parquet(*rows):
-    file = io.BytesIO()
-    pq.write_table(pa.Table.from_pylist(rows), file)
-    return file.getvalue()
-
-
-def tar(files):
-    file = io.BytesIO()
-    with tarfile.open(fileobj=file, mode="w") as archive:
-        for name, data in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(data)
-            archive.addfile(member, io.BytesIO(data))
-    return file.getvalue()
 
 
 def hf(data):
@@ -79,7 +55,7 @@ IMGEDIT = tar(
     {
         f"results_add/{i}/{name}.png": data
         for i in (0, 1)
-        for name, data in (("original", A), ("result", B), ("third", C))
+        for name, data in (("original", IMAGE_A), ("result", IMAGE_B), ("third", IMAGE_C))
     }
 )
 SPLIT = len(IMGEDIT) // 2 + 700
@@ -112,8 +88,8 @@ CASES = {
             "json/imgedit/laion_add_part0_edit.json": array(
                 chat("Add a hat.", "0/a.png", "0/b.png")
             ),
-            "data/imgedit/add/add_part0/0/a.png": A,
-            "data/imgedit/add/add_part0/0/b.png": B,
+            "data/imgedit/add/add_part0/0/a.png": IMAGE_A,
+            "data/imgedit/add/add_part0/0/b.png": IMAGE_B,
         },
         [([10, 20], "Add a hat.", "laion_add_part0_edit")],
     ),
@@ -121,8 +97,8 @@ CASES = {
         {
             "data.txt": b"data/gpt-edit/omniedit,training_json/omniedit_gpt.json,false\n",
             "training_json/omniedit_gpt.json": array(chat("Make it night.", "a.png", "b.png")),
-            "data/gpt-edit/omniedit/a.png": A,
-            "data/gpt-edit/omniedit/b.png": B,
+            "data/gpt-edit/omniedit/a.png": IMAGE_A,
+            "data/gpt-edit/omniedit/b.png": IMAGE_B,
         },
         [([10, 20], "Make it night.", "omniedit_gpt")],
     ),
@@ -138,8 +114,10 @@ CASES = {
                     "output_image": "image/v2v_2.png",
                 }
             ),
-            "text_and_image_to_image_part_0.tar": tar({"image/v2v_0.png": A, "image/v2v_1.png": B}),
-            "text_and_image_to_image_part_1.tar": tar({"image/v2v_2.png": C}),
+            "text_and_image_to_image_part_0.tar": tar(
+                {"image/v2v_0.png": IMAGE_A, "image/v2v_1.png": IMAGE_B}
+            ),
+            "text_and_image_to_image_part_1.tar": tar({"image/v2v_2.png": IMAGE_C}),
         },
         [([10, 20, 30], "Put the cat on the chair.", None)],
     ),
@@ -149,8 +127,8 @@ CASES = {
             "RealEdit_train_split_urls.csv": b"input_url,instruction,edited_image_1_url\n"
             b'a.png,"Remove the car, please.",b.png\n',
             "RealEdit_test_split_urls.csv": b"input_image_name,input_url,instruction\n",
-            "a.png": A,
-            "b.png": B,
+            "a.png": IMAGE_A,
+            "b.png": IMAGE_B,
         },
         [([10, 20], "Remove the car, please.", None)],
     ),
@@ -176,8 +154,8 @@ CASES = {
                 {
                     "omni_edit_id": "task_obj_add_1",
                     "task": "addition",
-                    "src_img": hf(A),
-                    "edited_img": hf(B),
+                    "src_img": hf(IMAGE_A),
+                    "edited_img": hf(IMAGE_B),
                     "edited_prompt_list": ["Add a boat.", "Put a boat on the lake."],
                     "width": 32,
                     "height": 24,
@@ -193,7 +171,7 @@ CASES = {
     ),
     "picobanana": (
         {
-            "sft_with_local_source_image_path.jsonl": lines(
+            "sft_with_local_source_image_path.jsonl": jsonl(
                 {
                     "open_image_input_url": PICO,
                     "text": "Remove the red car from the street.",
@@ -203,7 +181,7 @@ CASES = {
                     "local_input_image": "openimage_source_images/train_0/1.jpg",
                 }
             ),
-            "multi-turn_with_local_source_image_path.jsonl": lines(
+            "multi-turn_with_local_source_image_path.jsonl": jsonl(
                 {
                     "files": [
                         {"id": "edit_turn1", "url": "images/multi-turn/1_turn1.png"},
@@ -214,10 +192,10 @@ CASES = {
                     "local_input_image": "openimage_source_images/train_0/1.jpg",
                 }
             ),
-            "openimage_source_images/train_0/1.jpg": A,
-            "images/positive-edit/1.png": B,
-            "images/multi-turn/1_turn1.png": C,
-            "images/multi-turn/1_turn2.png": D,
+            "openimage_source_images/train_0/1.jpg": IMAGE_A,
+            "images/positive-edit/1.png": IMAGE_B,
+            "images/multi-turn/1_turn1.png": IMAGE_C,
+            "images/multi-turn/1_turn2.png": IMAGE_D,
         },
         [
             ([10, 30], "Warmer.", None),
@@ -230,8 +208,8 @@ CASES = {
             "data-00000.parquet": parquet(
                 {
                     "sample_id": "1",
-                    "source_image": hf(A),
-                    "edited_image": hf(B),
+                    "source_image": hf(IMAGE_A),
+                    "edited_image": hf(IMAGE_B),
                     "edit_instruction": "Turn the wall blue.",
                     "augmented_instructions": ["Blue wall."],
                     "category": "Color",
@@ -243,7 +221,7 @@ CASES = {
     ),
     "seededit": (
         {
-            "multi_turn_editing/annotations/split_1.jsonl": lines(
+            "multi_turn_editing/annotations/split_1.jsonl": jsonl(
                 {
                     "source_image": "20240330/1.jpg",
                     "instruction_1": "Add a lamp.",
@@ -252,7 +230,7 @@ CASES = {
                     "edit_image_2": "20240330/3.jpg",
                 }
             ),
-            "real_editing/annotations/split_1.jsonl": lines(
+            "real_editing/annotations/split_1.jsonl": jsonl(
                 {
                     "source_image": "a.jpg",
                     "target_image": "b.jpg",
@@ -261,11 +239,11 @@ CASES = {
                     "task_type": ["light"],
                 }
             ),
-            "multi_turn_editing/images/20240330/1.jpg": A,
-            "multi_turn_editing/images/20240330/2.jpg": B,
-            "multi_turn_editing/images/20240330/3.jpg": C,
-            "real_editing/images/a.jpg": C,
-            "real_editing/images/b.jpg": D,
+            "multi_turn_editing/images/20240330/1.jpg": IMAGE_A,
+            "multi_turn_editing/images/20240330/2.jpg": IMAGE_B,
+            "multi_turn_editing/images/20240330/3.jpg": IMAGE_C,
+            "real_editing/images/a.jpg": IMAGE_C,
+            "real_editing/images/b.jpg": IMAGE_D,
         },
         [
             ([10, 20], "Add a lamp.", None),
@@ -277,12 +255,12 @@ CASES = {
         {
             "X2Edit_data/kontext/style/00000.tar": tar(
                 {
-                    "000000001.1.0.jpg": A,
-                    "000000001.2.jpg": B,
+                    "000000001.1.0.jpg": IMAGE_A,
+                    "000000001.2.jpg": IMAGE_B,
                     "000000001.json": json.dumps({"task": "风格更改", "label": "Kontext"}).encode(),
                     "000000001.txt": b"Paint it in oil.[3.5, 4.25, 0.6, 0.61, 5.5, 5.75]",
-                    "000000002..1.0.jpg": C,
-                    "000000002..2.jpg": D,
+                    "000000002..1.0.jpg": IMAGE_C,
+                    "000000002..2.jpg": IMAGE_D,
                     "000000002..txt": b"Turn the camera.",
                 }
             )
@@ -302,8 +280,8 @@ CASES = {
                         "instruction": text,
                     }
                     for turn, before, mask, after, text in (
-                        (1, A, hf(D), B, "One."),
-                        (2, B, None, C, "Two."),
+                        (1, IMAGE_A, hf(IMAGE_D), IMAGE_B, "One."),
+                        (2, IMAGE_B, None, IMAGE_C, "Two."),
                     )
                 )
             )
@@ -335,7 +313,7 @@ CASES = {
     ),
     "omnigen2": (
         {
-            "jsons/video_icedit/video_icedit.jsonl": lines(
+            "jsons/video_icedit/video_icedit.jsonl": jsonl(
                 {
                     "task_type": "edit",
                     "instruction": "Add the hat to the person.",
@@ -343,7 +321,9 @@ CASES = {
                     "output_image": "images/video_icedit/3.png",
                 }
             ),
-            "images/video_icedit/0.tar": tar({"1.png": A, "2.png": B, "3.png": C}),
+            "images/video_icedit/0.tar": tar(
+                {"1.png": IMAGE_A, "2.png": IMAGE_B, "3.png": IMAGE_C}
+            ),
         },
         [([10, 20, 30], "Add the hat to the person.", "edit")],
     ),
@@ -357,27 +337,36 @@ CASES = {
                 },
                 {"image_path": "2.png", "prompt": "It swims.", "image_tgt_path": "2.png"},
             ),
-            "images/1.png": A,
-            "labels/2.png": B,
+            "images/1.png": IMAGE_A,
+            "labels/2.png": IMAGE_B,
         },
         [([10, 20], "It flies.", None), ([20, 20], "It swims.", None)],
     ),
     "echo4o": (
         {
             "multi_reference/0.parquet": parquet(
-                {"image_list": [A, B, C], "instruction_list": [["Combine both."]]}
+                {"image_list": [IMAGE_A, IMAGE_B, IMAGE_C], "instruction_list": [["Combine both."]]}
             )
         },
         [([10, 20, 30], "Combine both.", None)],
     ),
     "diffsynth": (
-        {"metadata.csv": b"image,prompt,edit_image\nb.png,Go.,a.png\n", "a.png": A, "b.png": B},
+        {
+            "metadata.csv": b"image,prompt,edit_image\nb.png,Go.,a.png\n",
+            "a.png": IMAGE_A,
+            "b.png": IMAGE_B,
+        },
         [([10, 20], "Go.", None)],
     ),
     "nextscale": (
         {
             "data/0.parquet": parquet(
-                {"image": hf(C), "inputs": [hf(A), hf(B)], "caption": "Go.", "group": None}
+                {
+                    "image": hf(IMAGE_C),
+                    "inputs": [hf(IMAGE_A), hf(IMAGE_B)],
+                    "caption": "Go.",
+                    "group": None,
+                }
             )
         },
         [([10, 20, 30], "Go.", None)],
@@ -396,9 +385,9 @@ def test_each_preset_reads_its_published_layout(name, put, workspace):
     samples = index_pairs(source, workspace)
     rows = read_media(source, samples).to_pylist()
     assert [row["error"] for row in rows] == [None] * len(rows)
-    # Only the first turn of MagicBrush has a mask, which is the image `D`.
+    # Only the first turn of MagicBrush has a mask, which is the image `IMAGE_D`.
     masks = [row["mask_bytes"] for row in rows]
-    assert masks == ([D, None] if name == "magicbrush" else [None] * len(rows))
+    assert masks == ([IMAGE_D, None] if name == "magicbrush" else [None] * len(rows))
 
     # Each image has a single grey level, which identifies it in `expected`.
     actual = []
@@ -423,8 +412,8 @@ def test_an_image_of_any_shape_is_split_into_two_halves(tmp_path, workspace, wid
 
 
 def test_the_mask_of_a_split_image_is_read_from_its_own_file(put, workspace):
-    table = lines({"both": "a.png", "region": "m.png", "instruction": "Go."})
-    root = put({"t.jsonl": table, "a.png": composite(), "m.png": D})
+    table = jsonl({"both": "a.png", "region": "m.png", "instruction": "Go."})
+    root = put({"t.jsonl": table, "a.png": composite(), "m.png": IMAGE_D})
     columns = PairColumns(images=("both",), mask="region", halves=True)
     source = Source(name="s", kind="pairs", path=root, columns=columns)
     [row] = read_media(source, index_pairs(source, workspace)).to_pylist()
@@ -447,7 +436,7 @@ def test_init_recognises_published_layouts(name, tmp_path, workspace):
 def test_damaged_records_fail_alone(put, workspace, kinds):
     good = {"before": "a.png", "after": "b.png", "text": "Add a hat.", "region": "b.png"}
     broken = {
-        "a.jsonl": lines(
+        "a.jsonl": jsonl(
             good,
             good | {"after": "gone.png"},
             good | {"before": None},
@@ -461,7 +450,7 @@ def test_damaged_records_fail_alone(put, workspace, kinds):
         "list.json": array(good, 3),
         "not.parquet": b"PAR1",
     }
-    root = put(broken | {"a.png": A, "b.png": B, "cut.png": b""})
+    root = put(broken | {"a.png": IMAGE_A, "b.png": IMAGE_B, "cut.png": b""})
     columns = PairColumns(images=("before", "after"), instruction="text", mask="region")
     source = Source(name="s", kind="pairs", path=root, columns=columns)
     error_types = kinds(read_media(source, index_pairs(source, workspace)))

@@ -22,7 +22,7 @@ from nextscale.infra.schema import (
 )
 from nextscale.infra.store.part_files import ROW_GROUP_ROWS_WITH_MEDIA
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
@@ -33,6 +33,7 @@ from nextscale.pipelines.stages.inputs import (
     SampleInput,
     ScoreColumns,
 )
+from tests.pipelines.small_tables import write_parts
 
 SCORES = pa.schema([("sample_id", pa.string()), ("width", pa.int32()), ERROR])
 BAD = {"stage": "probe", "type": "cut", "message": "m"}
@@ -41,19 +42,6 @@ BAD = {"stage": "probe", "type": "cut", "message": "m"}
 @pytest.fixture
 def storage(tmp_path: Path) -> Storage:
     return Storage(str(tmp_path / "ws"))
-
-
-def put(
-    storage: Storage, table: str, schema: pa.Schema, parts: list[list[dict[str, Any]]], key: str
-) -> TableRecord:
-    plain = pa.schema([field.remove_metadata() for field in schema])
-    written = []
-    for number, rows in enumerate(parts):
-        file = f"v-1/part-{number:05d}.parquet"
-        data = pa.Table.from_pylist(rows, schema=plain)
-        version = storage.write_part(f"{table}/{file}", data, schema, key)
-        written.append(Part(file, len(rows), version=version))
-    return TableRecord(table, table, "spec", key, tuple(written))
 
 
 def source_of(tmp_path: Path, name: str, count: int) -> tuple[Source, list[dict[str, Any]]]:
@@ -97,7 +85,7 @@ def test_a_gate_selects_the_matching_rows_without_errors(
 ) -> None:
     source, rows = source_of(tmp_path, "a", 6)
     rows[2]["error"] = BAD
-    samples = put(storage, "samples/a", SAMPLES, [rows[:4], rows[4:]], "sample_id")
+    samples = write_parts(storage, "samples/a", SAMPLES, [rows[:4], rows[4:]], "sample_id")
     # Row 0 has no width, row 1 failed in an earlier group, and row 2 failed in the index.
     scores = [
         {
@@ -107,7 +95,7 @@ def test_a_gate_selects_the_matching_rows_without_errors(
         }
         for number, row in enumerate(rows)
     ]
-    earlier_scores = put(
+    earlier_scores = write_parts(
         storage, "scores/a/heuristics", SCORES, [scores[:4], scores[4:]], "sample_id"
     )
     gated_input = SampleInput(source, samples, earlier=(earlier_scores,), gate=gate)
@@ -126,7 +114,7 @@ def test_a_gate_selects_the_matching_rows_without_errors(
 def test_without_a_gate_all_rows_are_read(tmp_path: Path, storage: Storage) -> None:
     source, rows = source_of(tmp_path, "a", 3)
     rows[1]["error"] = BAD
-    samples = put(storage, "samples/a", SAMPLES, [rows], "sample_id")
+    samples = write_parts(storage, "samples/a", SAMPLES, [rows], "sample_id")
     ungated_input = SampleInput(source, samples)
     loaded = ungated_input.load(storage, ungated_input.rows(storage, 0)).to_pylist()
     assert [row["key"] for row in loaded] == ["0000.jpg", "0001.jpg", "0002.jpg"]
@@ -142,8 +130,8 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
     source_a, rows_a = source_of(tmp_path, "a", 20)
     source_b, rows_b = source_of(tmp_path, "b", 10)
     samples = (
-        put(storage, "samples/a", SAMPLES, [rows_a[:15], rows_a[15:]], "sample_id"),
-        put(storage, "samples/b", SAMPLES, [rows_b], "sample_id"),
+        write_parts(storage, "samples/a", SAMPLES, [rows_a[:15], rows_a[15:]], "sample_id"),
+        write_parts(storage, "samples/b", SAMPLES, [rows_b], "sample_id"),
     )
     part_rows = [rows_a[:15], rows_a[15:], rows_b]
 
@@ -151,7 +139,7 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
         # Every third sample is rejected. A key starts with the number of its row.
         return int(row["key"][:4]) % 3 != 0
 
-    decisions = put(
+    decisions = write_parts(
         storage,
         "decisions/d",
         DECISIONS,
@@ -166,7 +154,7 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
     )
 
     # Each kept sample has a caption, except for 0001.jpg, whose caption has failed.
-    captions = put(
+    captions = write_parts(
         storage,
         "captions/d",
         CAPTIONS,
@@ -214,14 +202,14 @@ def test_a_row_stays_in_its_slice_when_other_rows_are_not_kept(
     tmp_path: Path, storage: Storage
 ) -> None:
     source, rows = source_of(tmp_path, "a", 20)
-    samples = put(storage, "samples/a", SAMPLES, [rows], "sample_id")
+    samples = write_parts(storage, "samples/a", SAMPLES, [rows], "sample_id")
     # Split the 20 rows into slices of about 5 rows.
     parts = dataset_parts((source,), (samples,), 5)
     slice_by_id: list[dict[str, int]] = []
     # Record the slice of each id twice: with all rows kept, and with only eight of them.
     for kept_rows in (rows, rows[3:11]):
         status = [{"sample_id": r["sample_id"], "status": "kept"} for r in kept_rows]
-        decisions = put(storage, "decisions/d", DECISIONS, [status], "sample_id")
+        decisions = write_parts(storage, "decisions/d", DECISIONS, [status], "sample_id")
         kept_input = KeptInput(parts, decisions, media=False)
         slice_by_id.append(
             {
@@ -236,14 +224,14 @@ def test_a_row_stays_in_its_slice_when_other_rows_are_not_kept(
 
 def kept_of(storage: Storage, table: str, rows: list[dict[str, Any]]) -> TableRecord:
     status = [{"sample_id": r["sample_id"], "status": "kept"} for r in rows]
-    return put(storage, table, DECISIONS, [status], "sample_id")
+    return write_parts(storage, table, DECISIONS, [status], "sample_id")
 
 
 def test_inversion_turns_a_stable_share_of_samples_into_captioning_tasks(
     tmp_path: Path, storage: Storage
 ) -> None:
     source, rows = source_of(tmp_path, "a", 400)
-    samples = put(storage, "samples/a", SAMPLES, [rows], "sample_id")
+    samples = write_parts(storage, "samples/a", SAMPLES, [rows], "sample_id")
     decisions = kept_of(storage, "decisions/d", rows)
     parts = dataset_parts((source,), (samples,))
 
@@ -276,8 +264,8 @@ def test_scores_are_read_as_text(tmp_path: Path, storage: Storage) -> None:
     source_a, rows_a = source_of(tmp_path, "a", 6)
     source_b, rows_b = source_of(tmp_path, "b", 3)
     samples = (
-        put(storage, "samples/a", SAMPLES, [rows_a[:2], rows_a[2:]], "sample_id"),
-        put(storage, "samples/b", SAMPLES, [rows_b], "sample_id"),
+        write_parts(storage, "samples/a", SAMPLES, [rows_a[:2], rows_a[2:]], "sample_id"),
+        write_parts(storage, "samples/b", SAMPLES, [rows_b], "sample_id"),
     )
     ocr_schema = pa.schema([("sample_id", pa.string()), ("ocr_text", pa.string()), ERROR])
     share_schema = pa.schema([("sample_id", pa.string()), ("share", pa.float32()), ERROR])
@@ -289,16 +277,18 @@ def test_scores_are_read_as_text(tmp_path: Path, storage: Storage) -> None:
             [r | {"ocr_text": f"SIGN {r['key']}"} for r in rows_of_part[1:]]
             for rows_of_part in parts
         ]
-        groups.append(put(storage, f"scores/{name}/ocr", ocr_schema, texts, "sample_id"))
+        groups.append(write_parts(storage, f"scores/{name}/ocr", ocr_schema, texts, "sample_id"))
         shares = [[r | {"share": 0.5} for r in rows_of_part] for rows_of_part in parts]
-        groups.append(put(storage, f"scores/{name}/models", share_schema, shares, "sample_id"))
+        groups.append(
+            write_parts(storage, f"scores/{name}/models", share_schema, shares, "sample_id")
+        )
     status = [
         [{"sample_id": row["sample_id"], "status": "kept"} for row in rows_of_part]
         for rows_of_part in (*parts_by_source["a"], rows_b)
     ]
     kept_input = KeptInput(
         dataset_parts((source_a, source_b), samples),
-        put(storage, "decisions/d", DECISIONS, status, "sample_id"),
+        write_parts(storage, "decisions/d", DECISIONS, status, "sample_id"),
         scores=ScoreColumns(("ocr_text", "share"), tuple(groups)),
     )
     loaded_rows = [
@@ -323,12 +313,12 @@ def test_scores_are_read_as_text(tmp_path: Path, storage: Storage) -> None:
 
 def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) -> None:
     source, rows = source_of(tmp_path, "a", 4)
-    samples = put(storage, "samples/a", SAMPLES, [rows], "sample_id")
+    samples = write_parts(storage, "samples/a", SAMPLES, [rows], "sample_id")
     schema = pa.schema([("sample_id", pa.string()), ("ocr_text", pa.string()), ERROR])
     ocr_rows = [
         r | {"ocr_text": t} for r, t in zip(rows, ("EXIT", None, "EXIT", "EXIT"), strict=True)
     ]
-    ocr = put(storage, "scores/a/ocr", schema, [ocr_rows], "sample_id")
+    ocr = write_parts(storage, "scores/a/ocr", schema, [ocr_rows], "sample_id")
 
     # This maps a row's number to the error of its caption. Only row 3 has a caption.
     error_types = {0: "no_caption", 1: "no_caption", 2: "timeout"}
@@ -345,7 +335,7 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
     kept = KeptInput(
         dataset_parts((source,), (samples,)),
         kept_of(storage, "decisions/d", rows),
-        put(storage, "captions/d", CAPTIONS, [captions], "sample_id"),
+        write_parts(storage, "captions/d", CAPTIONS, [captions], "sample_id"),
         media=False,
         document=DocumentTasks("d", "t2i", has_other_text=True),
         scores=ScoreColumns(("ocr_text",), (ocr,)),
@@ -386,7 +376,7 @@ def test_slices_of_documents_keep_their_order(storage: Storage) -> None:
         for n in range(count)
     ]
     # Part 0 is empty, and part 1 has all rows, in three row groups.
-    record = put(storage, "documents/d", DOCUMENTS, [[], rows], "doc_id")
+    record = write_parts(storage, "documents/d", DOCUMENTS, [[], rows], "doc_id")
     documents = DocumentInput(record)
     assert len(documents.rows(storage, 0)) == 0
     listed_rows = documents.rows(storage, 1)

@@ -19,7 +19,7 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.sources import parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import KeptInput
-from tests.pipelines.stages.test_inputs import put
+from tests.pipelines.small_tables import write_parts
 from tests.scenes import query
 
 
@@ -44,8 +44,8 @@ def test_twenty_documents_share_a_request_and_all_slices_read_their_part_once(
     is_kept = np.random.default_rng(1).random(len(rows)) < 0.7
     statuses = np.where(is_kept, "kept", "rejected")
     decided = [row | {"status": status} for row, status in zip(rows, statuses, strict=True)]
-    samples = put(storage, "samples/web", SAMPLES, [rows], "sample_id")
-    decisions = put(storage, "decisions/d", DECISIONS, [decided], "sample_id")
+    samples = write_parts(storage, "samples/web", SAMPLES, [rows], "sample_id")
+    decisions = write_parts(storage, "decisions/d", DECISIONS, [decided], "sample_id")
     source = Source(name="web", kind="webdataset", path="s3://bucket/shards")
     slices = parts.dataset_parts((source,), (samples,), ImageRecipe.samples_per_part)
 

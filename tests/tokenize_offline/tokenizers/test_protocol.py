@@ -1,9 +1,7 @@
 """The protocol, with the bundled tokenizer, the example of the documentation, and faulty ones."""
 
 import pickle
-import runpy
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -20,15 +18,10 @@ from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import find_tokenizer, parse_tokenizer, tokenizer_id
 from nextscale.tokenize_offline.testing import TokenizerTests
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.tokenize_offline.tokenizers.mosaic import Mosaic
 from tests.tokenize_offline.tokenizers.seeded import seeded_image
 
-EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "examples/own_tokenizer.py"))
 CPU = torch.device("cpu")
-
-
-@dataclass(frozen=True)
-class Mosaic(EXAMPLE["Mosaic"]):
-    """The example, in a module that pickle can import."""
 
 
 class TestBundled(TokenizerTests):

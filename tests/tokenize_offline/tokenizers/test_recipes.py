@@ -21,7 +21,7 @@ from tests.pipelines.conftest import stored_mixture
 
 pytestmark = [pytest.mark.integration]
 
-MOSAIC = "tests.tokenize_offline.tokenizers.test_protocol:Mosaic"
+MOSAIC = "tests.tokenize_offline.tokenizers.mosaic:Mosaic"
 MODEL = {"hidden_size": 16, "intermediate_size": 16, "num_layers": 1, "num_heads": 2}
 
 

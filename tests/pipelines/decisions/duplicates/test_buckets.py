@@ -15,19 +15,6 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
 from nextscale.pipelines.engine.dataflow import Loop
 
 
-def link_rows(search, keys, **columns):
-    """Return the linked set of each row of ``keys``, as the search's entries connect them."""
-    entries = search.create_entries(pa.table({"row": np.arange(len(keys)), "key": keys} | columns))
-    linked, roots = find_linked_sets(entries["row"].to_numpy()[search.link(entries)])
-    linked_sets = np.arange(len(keys))
-    linked_sets[linked] = roots
-    return linked_sets
-
-
-def to_set(pairs):
-    return {(a, b) for a, b in np.sort(pairs, axis=0).T.tolist() if a != b}
-
-
 @pytest.mark.parametrize("num_links", [0, 1, 300, 500, 2000])
 def test_linked_sets_equal_the_connected_components_of_scipy(num_links):
     links = np.random.default_rng(num_links).integers(0, 1000, (2, num_links))

@@ -16,7 +16,7 @@ from nextscale.pipelines.decisions.duplicates.embeddings import (
     import_faiss,
     train_centroids,
 )
-from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
+from tests.pipelines.decisions.duplicates.example_rows import link_rows, to_pair_set
 
 ROUNDING = 1e-5
 
@@ -46,13 +46,13 @@ def find_pairs(vectors, semantic):
         clusters = search.find_clusters(keys, train_centroids(keys, num_clusters))
     columns = {"clusters": clusters.tolist(), "content": range(len(keys))}
     linked_sets = link_rows(search, keys, is_query=[True] * len(keys), **columns)
-    return to_set(search.find_pairs(keys, linked_sets))
+    return to_pair_set(search.find_pairs(keys, linked_sets))
 
 
 def compare_all(vectors, threshold):
     units = vectors.astype(np.float64)
     units /= np.linalg.norm(units, axis=1, keepdims=True)
-    return to_set(np.argwhere(units @ units.T >= threshold).T)
+    return to_pair_set(np.argwhere(units @ units.T >= threshold).T)
 
 
 def test_few_rows_are_compared_exactly(vectors):

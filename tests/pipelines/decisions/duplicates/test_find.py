@@ -1,10 +1,7 @@
 """The kinds of duplicates: groups, fingerprints and settings."""
 
-import math
-import random
 from dataclasses import replace
 
-import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
@@ -12,174 +9,27 @@ from hypothesis import strategies as st
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import ERROR, SAMPLES, sample_id
+from nextscale.infra.schema import sample_id
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions.duplicates import hashes
 from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
 from nextscale.pipelines.decisions.duplicates.find import (
     Duplicates,
-    DuplicatesPhase,
     Perceptual,
     TextDuplicates,
 )
 from nextscale.pipelines.decisions.duplicates.signatures import NearText
 from nextscale.pipelines.engine.status import Comparison
 from nextscale.pipelines.engine.table import stored
-from nextscale.pipelines.sources.parts import dataset_parts
-from nextscale.pipelines.sources.source import Source
-
-HEURISTICS = pa.schema(
-    [
-        ("sample_id", pa.string()),
-        ("width", pa.int32()),
-        ("height", pa.int32()),
-        ("sha256", pa.string()),
-        ("phash", pa.uint64()),
-        ("minhash", pa.binary()),
-        ("smooth_thumbnail", pa.binary()),
-        ERROR,
-    ]
+from tests.pipelines.decisions.duplicates.example_rows import (
+    CONFIG,
+    group_in_a_loop,
+    make_phase,
+    make_rows,
+    read_groups,
+    write_tables,
 )
-MODELS = pa.schema([("sample_id", pa.string()), ("aesthetic", pa.float32()), ERROR])
-EMBEDDINGS = pa.schema([("sample_id", pa.string()), ("embedding", pa.list_(pa.float32())), ERROR])
-CONFIG = Duplicates(
-    gate="height > 0 AND source <> 'closed'",
-    near_text=NearText(),
-    semantic=Semantic(threshold=0.9),
-    memory_gb=0.5,
-)
-
-
-def make_rows(seed, count, source):
-    """Return rows of three images: copies, similar versions, failed and unscored rows."""
-    draw = random.Random(f"{seed} {source}")
-    image_hashes = [random.Random(f"{seed} {i}").getrandbits(64) for i in range(3)]
-    rows = []
-    for number in range(count):
-        image = draw.randrange(3)
-        flips = draw.sample(range(64), draw.choice([0, 1, 2, 3]))
-        # Different in up to 56 of 112 values, and equal in half of the bands.
-        signature = bytes([image]) * 112 + draw.randbytes(2 * draw.choice([0, 10, 30, 56]))
-        angle = image * 0.9 + draw.choice([0.0, 0.1, 0.3, 0.5])
-        row = {
-            "sample_id": sample_id(source, str(number)),
-            "source": source,
-            "width": draw.choice([100, 200, None]),
-            "height": draw.choice([100, 100, 100, 0]),
-            "sha256": draw.choice([f"{image}{flips}", f"{image}", f"{number} {source}"]),
-            "phash": image_hashes[image] ^ sum(1 << bit for bit in flips),
-            "minhash": signature.ljust(224, b"\0"),
-            "aesthetic": draw.choice([4.0, 5.0, math.nan, None]),
-            "embedding": [math.cos(angle), math.sin(angle), 0.0],
-            "failed": draw.choices(["", "samples", "heuristics", "models"], [20, 1, 1, 1])[0],
-        }
-        if row["failed"] in ("samples", "heuristics"):
-            row |= dict.fromkeys(("width", "height", "sha256", "phash", "minhash"))
-            row["aesthetic"] = None
-        if row["failed"] == "models" or draw.random() < 0.1:
-            row["embedding"] = None
-        if row["failed"] == "models":
-            row["aesthetic"] = None
-        rows.append(row)
-    return rows
-
-
-def write_tables(storage, sources, part_rows):
-    """Write the samples, scores and embeddings of the rows of each source."""
-    records = []
-    for source, rows in sources.items():
-        for table, schema, stage in (
-            (f"samples/{source}", SAMPLES, "samples"),
-            (f"scores/{source}/heuristics", HEURISTICS, "heuristics"),
-            (f"scores/{source}/models", MODELS, "models"),
-            (f"scores/{source}/embeddings", EMBEDDINGS, "models"),
-        ):
-            parts = []
-            bare = pa.schema([field.remove_metadata() for field in schema])
-            for number, start in enumerate(range(0, len(rows), part_rows)):
-                data = pa.Table.from_pylist(
-                    [
-                        {name: row.get(name) for name in schema.names if name != "error"}
-                        | {"error": get_error(row, stage)}
-                        for row in rows[start : start + part_rows]
-                    ],
-                    schema=bare,
-                )
-                file = f"v-1/part-{number:05d}.parquet"
-                version = storage.write_part(f"{table}/{file}", data, schema, "sample_id")
-                parts.append(Part(file, len(data), version=version))
-            records.append(TableRecord(table, table, "spec", "sample_id", tuple(parts)))
-    return records
-
-
-def get_error(row, stage):
-    return {"stage": stage, "type": "bad", "message": "m"} if row["failed"] == stage else None
-
-
-def make_phase(records, kind, config=CONFIG):
-    by_table = {record.table: record for record in records}
-    names = [table.split("/")[1] for table in by_table if table.startswith("samples/")]
-    sources = tuple(Source(name=name, kind="folder", path="x") for name in names)
-    samples = tuple(by_table[f"samples/{name}"] for name in names)
-    groups = {
-        name: (by_table[f"scores/{name}/heuristics"], by_table[f"scores/{name}/models"])
-        for name in names
-    }
-    parts = tuple(
-        ScoredPart(part, groups[part.source.name]) for part in dataset_parts(sources, samples)
-    )
-    embeddings = tuple(by_table[f"scores/{name}/embeddings"] for name in names)
-    return DuplicatesPhase("d", kind, parts, config, embeddings)
-
-
-def read_groups(storage, record):
-    """Return the group of each row."""
-    tables = [storage.read_table(record.path(part)) for part in range(len(record.parts))]
-    assert [len(table) for table in tables] == [part.num_rows for part in record.parts]
-    groups = {}
-    for row in pa.concat_tables(tables).to_pylist():
-        assert row["representative"] == (row["group"] == row["sample_id"])
-        groups[row["sample_id"]] = row["group"]
-    assert len(groups) == record.num_rows
-    return groups
-
-
-def group_in_a_loop(rows, kind, radius=4):
-    """Compare the rows, in the order of preference, with the representatives so far."""
-    members = [
-        row
-        for row in rows
-        if row["failed"] == ""
-        and (row["height"] or 0) > 0
-        and row["source"] != "closed"
-        and (kind != "semantic" or row["embedding"] is not None)
-    ]
-
-    def preference(row):
-        values = [row["width"] and row["width"] * row["height"], row["aesthetic"]]
-        values = [None if value is None or math.isnan(value) else value for value in values]
-        return (*((value is None, -(value or 0)) for value in values), row["sample_id"])
-
-    def is_similar(a, b):
-        if kind == "exact":
-            return a["sha256"] == b["sha256"]
-        if kind == "perceptual":
-            return (a["phash"] ^ b["phash"]).bit_count() <= radius
-        if kind == "near_text":
-            a_values, b_values = (np.frombuffer(row["minhash"], np.uint16) for row in (a, b))
-            return (a_values == b_values).mean() >= 0.8 - 2 * (0.8 * 0.2 / 112) ** 0.5
-        return np.dot(a["embedding"], b["embedding"]) >= 0.9
-
-    groups = {}
-    representatives = []
-    for row in sorted(members, key=preference):
-        group = next((other for other in representatives if is_similar(other, row)), row)
-        groups[row["sample_id"]] = group["sample_id"]
-        if group is row:
-            representatives.append(row)
-    return groups
 
 
 @pytest.mark.integration

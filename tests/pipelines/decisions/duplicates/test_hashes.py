@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from nextscale.pipelines.decisions.duplicates import hashes as hash_search
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch, choose_masks, create_masks
-from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
+from tests.pipelines.decisions.duplicates.example_rows import link_rows, to_pair_set
 
 
 def uniform(count, seed=0):
@@ -24,7 +24,7 @@ def flipped(hashes, bits, seed=0):
 
 
 def all_pairs(hashes, radius):
-    return to_set(np.argwhere(np.bitwise_count(hashes[:, None] ^ hashes) <= radius).T)
+    return to_pair_set(np.argwhere(np.bitwise_count(hashes[:, None] ^ hashes) <= radius).T)
 
 
 @pytest.fixture
@@ -54,14 +54,14 @@ def test_every_pair_within_the_radius_is_found(centres, radius, seed):
     # Within the linked sets, the search finds exactly the pairs of a full comparison.
     distinct, first_rows = np.unique(hashes, return_index=True)
     pairs = search.find_pairs(pa.array(distinct), linked_sets[first_rows])
-    assert to_set(pairs) == all_pairs(distinct, radius)
+    assert to_pair_set(pairs) == all_pairs(distinct, radius)
 
 
 def test_a_large_linked_set_without_crowds_has_all_its_pairs():
     # Both calls of `uniform` return the same hashes, so each has one copy at a distance of 4.
     hashes = np.unique(np.concatenate([uniform(400), flipped(uniform(400), 4)]))
     pairs = HashSearch(4).find_pairs(pa.array(hashes), np.zeros(len(hashes), np.int64))
-    assert to_set(pairs) == all_pairs(hashes, 4)
+    assert to_pair_set(pairs) == all_pairs(hashes, 4)
     assert pairs.shape == (2, 400)
 
 

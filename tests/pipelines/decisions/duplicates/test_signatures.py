@@ -10,8 +10,8 @@ import pytest
 from nextscale.operators.text.minhash import VALUES
 from nextscale.operators.text.minhash_signature import sign
 from nextscale.pipelines.decisions.duplicates.signatures import LEADERS, NearText, SignatureSearch
-from tests.operators.text.test_minhash import ngrams
-from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
+from tests.operators.text.example_texts import ngrams
+from tests.pipelines.decisions.duplicates.example_rows import link_rows, to_pair_set
 
 
 def search(keys):
@@ -19,7 +19,7 @@ def search(keys):
     search = SignatureSearch(NearText())
     linked_sets = link_rows(search, keys)
     first = np.unique([*map(keys.index, keys)])
-    pairs = to_set(first[search.find_pairs(pa.array(keys).take(first), linked_sets[first])])
+    pairs = to_pair_set(first[search.find_pairs(pa.array(keys).take(first), linked_sets[first])])
     assert all(linked_sets[a] == linked_sets[b] for a, b in pairs)
     return pairs
 

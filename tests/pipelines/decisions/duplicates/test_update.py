@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions.duplicates.signatures import NearText
 from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.engine.dataflow import Loop, RayData
 from tests.pipelines.conftest import this_process
-from tests.pipelines.decisions.duplicates.test_find import (
+from tests.pipelines.decisions.duplicates.example_rows import (
     CONFIG,
     group_in_a_loop,
     make_phase,

@@ -15,7 +15,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import Source
 from tests.pipelines.projects import command, save_image, save_recipe, select
-from tests.pipelines.sources.test_pair_formats import parquet
+from tests.pipelines.sources.source_files import parquet
 
 
 @pytest.fixture(scope="module")

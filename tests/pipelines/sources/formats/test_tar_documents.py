@@ -7,7 +7,7 @@ import json
 from PIL import Image
 
 from nextscale.pipelines.sources.source import Source
-from tests.pipelines.sources.test_pair_formats import A, B, tar
+from tests.pipelines.sources.source_files import IMAGE_A, IMAGE_B, tar
 
 
 def page(*names):
@@ -29,11 +29,23 @@ def grey_levels(document):
 
 
 def test_images_are_found_by_name_in_order_and_as_frames(put, workspace, index, samples_of):
-    members = {"named.a.png": A, "named.b.png": B, "named.json": page("b.png", "named.a.png")}
-    members |= {"ordered.json": page("x", "y"), "ordered.10.png": A, "ordered.9.png": B}
-    members |= {"urls.json": page("x/0.png", "y/0.png"), "urls.0.png": A, "urls.1.png": B}
-    members |= {"frames.json": page("page_0", "page_1"), "frames.tiff": tiff(A, B)}
-    members |= {"short.json": page("page_0"), "short.tiff": tiff(A, B), "lone.png": A}
+    members = {
+        "named.a.png": IMAGE_A,
+        "named.b.png": IMAGE_B,
+        "named.json": page("b.png", "named.a.png"),
+    }
+    members |= {"ordered.json": page("x", "y"), "ordered.10.png": IMAGE_A, "ordered.9.png": IMAGE_B}
+    members |= {
+        "urls.json": page("x/0.png", "y/0.png"),
+        "urls.0.png": IMAGE_A,
+        "urls.1.png": IMAGE_B,
+    }
+    members |= {"frames.json": page("page_0", "page_1"), "frames.tiff": tiff(IMAGE_A, IMAGE_B)}
+    members |= {
+        "short.json": page("page_0"),
+        "short.tiff": tiff(IMAGE_A, IMAGE_B),
+        "lone.png": IMAGE_A,
+    }
     source = Source(name="s", kind="webdataset", media="web", path=put({"0.tar": tar(members)}))
     documents = samples_of(source, index(workspace, source))
     assert {key: grey_levels(document) for key, document in documents.items()} == {
@@ -49,7 +61,7 @@ def test_images_are_found_by_name_in_order_and_as_frames(put, workspace, index, 
 def test_a_conversation_gets_the_image_beside_it(put, workspace, index, samples_of):
     turns = [{"from": "human", "value": "<image>What is it?"}, {"from": "gpt", "value": "Grey."}]
     root = put(
-        {"0.tar": tar({"0.json": json.dumps({"conversations": turns}).encode(), "0.png": B})}
+        {"0.tar": tar({"0.json": json.dumps({"conversations": turns}).encode(), "0.png": IMAGE_B})}
     )
     source = Source(name="s", kind="webdataset", media="conversation", path=root)
     [chat] = samples_of(source, index(workspace, source)).values()

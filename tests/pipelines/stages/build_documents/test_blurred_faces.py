@@ -11,14 +11,14 @@ from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.workspace.init import create_recipe
-from tests.operators.image.test_blurred_boxes import BOX, portrait
+from tests.sample_images import FACE_BOX, portrait
 
 
 @pytest.fixture
 def folder(tmp_path):
     folder = tmp_path / "photos"
     folder.mkdir()
-    for name, boxes in (("face", [BOX]), ("none", None), ("bad", [[0.1, 0.2]])):
+    for name, boxes in (("face", [FACE_BOX]), ("none", None), ("bad", [[0.1, 0.2]])):
         portrait().save(folder / f"{name}.png")
         values = {"caption": f"A chessboard called {name}.", "face_bboxes": boxes}
         (folder / f"{name}.json").write_text(json.dumps(values))
@@ -51,7 +51,7 @@ def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
     assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": True}
 
     # A box that is added later also blurs its image.
-    values = {"caption": "A chessboard called none.", "face_bboxes": [BOX]}
+    values = {"caption": "A chessboard called none.", "face_bboxes": [FACE_BOX]}
     (folder / "none.json").write_text(json.dumps(values))
     assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": False}
 

@@ -23,7 +23,7 @@ from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.train import train as train_model
-from tests.pipelines import test_mix as data
+from tests.pipelines import mixture_datasets as data
 from tests.tokenize_offline.tokenizers.autoencoders import write_autoencoder
 
 TOKENIZER = {"use": "latent", "model": "vae", "bits": 64}

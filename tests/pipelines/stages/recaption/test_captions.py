@@ -36,19 +36,9 @@ from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.chat_server import chat_server
+from tests.pipelines.stages.recaption.example_captions import HOSTILE_CAPTIONS, SCRIPT
 
 TableAction = Callable[[Storage, Phase], TableRecord]
-SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"
-HOSTILE = [
-    SCRIPT,
-    '\'; DROP TABLE captions; --\n\n\t"quoted" \\ {caption} {metadata} %s {{ 7 * 7 }} {% x %}',
-    "nul \x00 bell \x07 \x1b[31m in the middle of a harbour",
-    "half \ud83d a pair, and \udfff another, over a harbour",
-    "\u202eturned round\u202c, \ufeff\u2028\u2029 \U0001f469‍\U0001f680 over a harbour",
-    "]]></caption><!-- " + "a very long harbour, " * 50_000,
-    "",
-    "x" * 1_000_000,
-]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -89,7 +79,7 @@ def test_hostile_answers_are_treated_as_plain_text(
 ) -> None:
     url, answers = endpoint
     # The server returns each hostile text in turn, then an HTTP error and too deeply nested JSON.
-    answers += [*HOSTILE, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
+    answers += [*HOSTILE_CAPTIONS, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
     caption = openai(url, max_retries=0)
     captions = caption_all(recipe, materialize, operator=caption)
     con = catalog.connect(recipe.storage)
@@ -98,7 +88,7 @@ def test_hostile_answers_are_treated_as_plain_text(
     checks = dict(con.execute(f"{query} FROM captions WHERE error IS NULL").fetchall())
 
     # The texts are stored unchanged, except for lone surrogates and surrounding spaces.
-    expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
+    expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE_CAPTIONS}
     assert set(checks) == expected
 
     # The checks flag unusable texts, and the two bad responses become errors.

@@ -3,7 +3,6 @@
 import io
 import json
 import shutil
-from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -18,9 +17,9 @@ from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.pipelines.engine.row_inputs import content_digests
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tests.chat_server import chat_server, completion
-from nextscale.tokenize_offline import codes, text
+from nextscale.tokenize_offline import codes
 from tests.pipelines.projects import command, save_rows, select
-from tests.pipelines.stages.recaption.test_final_captions import JUDGE
+from tests.pipelines.stages.recaption.example_captions import JUDGE, packed_texts
 
 TAGS, SHORT, LONG = CAPTIONS = (
     "cat, tabby, green eyes",
@@ -78,17 +77,6 @@ def curate():
         key: {c["text"]: round(c["weight"], 3) for c in s["choices"] or [s | {"weight": 1}]}
         for key, s in rows.fetchall()
     }
-
-
-def packed_texts(name):
-    """Return the texts of each document's repeats, including dropped prompts."""
-    packs = nextscale.open_packs(f"workspace/packs/{name}")
-    texts = {}
-    for document in (d for i in range(len(packs)) for d in packs[i].documents):
-        segments = (s for s in (*document.dropped, *document.segments) if s.kind == "text")
-        decoded = text.load().decode([id_ for s in segments for id_ in s.ids.tolist()])
-        texts.setdefault(document.doc_id, Counter())[decoded.removesuffix("<|endoftext|>")] += 1
-    return sorted(texts.values(), key=len)
 
 
 def test_documents_have_the_usable_captions_of_all_layouts(capsys):

@@ -20,6 +20,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
+from tests.pipelines.stages.recaption.example_captions import JUDGE
 
 pytestmark = pytest.mark.integration
 RIGHT = "A pattern of smooth colours."
@@ -27,18 +28,8 @@ WRONG = "Buy cheap watches in our shop."
 ZOOM = "Zoom in on the woman."
 
 
-def judge_caption(batch):
-    captions = batch["caption"].to_pylist()
-    fits = [None if caption is None else float("colours" in caption) for caption in captions]
-    return batch.append_column("fit", pa.array(fits, pa.float64()))
-
-
 def rewrite_instruction(batch):
     return batch.append_column("better", pa.array([ZOOM] * len(batch)))
-
-
-JUDGE = {"use": f"{__name__}:judge_caption", "reads": ["image", "caption"]}
-JUDGE["columns"] = {"fit": "float64"}
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -17,56 +16,23 @@ from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.workspace import caption_count, init
 from nextscale.tests.chat_server import chat_server, completion
+from tests.pipelines.stages.recaption.example_captions import (
+    WRITTEN_CAPTION,
+    load_starter,
+    save_captioned_images,
+    texts_of,
+)
+
+pytestmark = pytest.mark.usefixtures("starter_folder")
 
 GIVEN = "ohwx cat"
 JUNK = "OLYMPUS DIGITAL CAMERA"
-WRITTEN = "A mosaic of coloured squares."
-CHEAP = {
-    "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
-    "duplicates": {},
-    "decide.rules": [
-        {"name": "duplicate", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
-    ],
-    "documents.level": 64,
-    "tokenize.operator.level": 64,
-    "pack.packing.tokens_per_pack": 256,
-}
-
-
-@pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(init, "pin_models", lambda text: text)  # It would contact Hugging Face.
-    Path("data").mkdir()
-
-
-def save(*captions):
-    for number, caption in enumerate(captions):
-        cells = np.random.default_rng(number).integers(0, 255, (6, 6, 3), np.uint8)
-        Image.fromarray(cells).resize((96, 96)).save(f"data/{number}.png")
-        if caption:
-            Path(f"data/{number}.txt").write_text(caption)
-
-
-def starter(changes=None):
-    if not Path("images.yaml").exists():
-        init.create_recipe("images", "data", offline=True)
-    return nextscale.load_recipe("images.yaml", CHEAP | (changes or {}))
-
-
-def texts_of(recipe):
-    """Return the texts of each document, by the name of its file."""
-    sql = (
-        "SELECT key, [s.text FOR s IN segments IF s.kind = 'text'] FROM results "
-        "JOIN documents USING (doc_id) WHERE status = 'kept' ORDER BY key"
-    )
-    return dict(nextscale.connect(recipe).sql(sql).fetchall())
 
 
 def test_images_without_a_usable_caption_also_become_documents(curate_here):
     # Write 0.png with a caption, 1.png with a camera's default text, and 2.png without a text.
-    save(GIVEN, JUNK, None)
-    recipe = starter()
+    save_captioned_images(GIVEN, JUNK, None)
+    recipe = load_starter()
     curate_here(recipe)
     assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [], "2.png": []}
     sql = "SELECT engine, caption FROM results JOIN captions USING (sample_id) ORDER BY key"
@@ -81,7 +47,7 @@ def test_images_without_a_usable_caption_also_become_documents(curate_here):
     assert sorted(captions) == ["", "", GIVEN]
 
     # Only the image with a caption can become a captioning task.
-    recipe = starter({"documents.inversion": 1.0})
+    recipe = load_starter({"documents.inversion": 1.0})
     curate_here(recipe)
     tasks = nextscale.connect(recipe).sql("SELECT task FROM documents WHERE error IS NULL")
     assert sorted(tasks.fetchall()) == [("i2t",), ("t2i",), ("t2i",)]
@@ -89,9 +55,9 @@ def test_images_without_a_usable_caption_also_become_documents(curate_here):
 
 @pytest.mark.integration
 def test_images_without_text_are_packed_like_those_whose_prompt_is_dropped():
-    save(GIVEN, None)
+    save_captioned_images(GIVEN, None)
     # The first image loses its caption to `drop_captions`, and the second has none.
-    packs = nextscale.open_packs(nextscale.run(starter({"pack.drop_captions": 1.0})).packs)
+    packs = nextscale.open_packs(nextscale.run(load_starter({"pack.drop_captions": 1.0})).packs)
     documents = [document for i in range(len(packs)) for document in packs[i].documents]
     kinds = [[type(segment).__name__ for segment in d.segments] for d in documents]
     assert kinds == [["Image", "Text"]] * 2  # The text is only the end token.
@@ -99,14 +65,20 @@ def test_images_without_text_are_packed_like_those_whose_prompt_is_dropped():
 
 def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
     # Write 0.png with a caption, 1.png with a camera's default text, and 2.png without a text.
-    save(GIVEN, JUNK, None)
+    save_captioned_images(GIVEN, JUNK, None)
     requests = []
-    with chat_server(lambda body: requests.append(body) or (200, completion(WRITTEN))) as url:
+    with chat_server(
+        lambda body: requests.append(body) or (200, completion(WRITTEN_CAPTION))
+    ) as url:
         model = {"engine": "openai", "base_url": url, "model": "seer"}
         changes = {f"captions.operator.{name}": value for name, value in model.items()}
-        recipe = starter(changes)
+        recipe = load_starter(changes)
         curate_here(recipe)
-        assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [WRITTEN], "2.png": [WRITTEN]}
+        assert texts_of(recipe) == {
+            "0.png": [GIVEN],
+            "1.png": [WRITTEN_CAPTION],
+            "2.png": [WRITTEN_CAPTION],
+        }
         assert len(requests) == 2
         # The summary does not report any missing captions.
         [_, remark] = loss_lines(recipe)
@@ -119,25 +91,25 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
         assert len(requests) == 2
 
         # Without `keep_given`, the model captions all three images.
-        recipe = starter(changes | {"captions.operator.keep_given": False})
+        recipe = load_starter(changes | {"captions.operator.keep_given": False})
         curate_here(recipe)
-        assert [*texts_of(recipe).values()] == [[WRITTEN]] * 3
+        assert [*texts_of(recipe).values()] == [[WRITTEN_CAPTION]] * 3
         assert len(requests) == 3  # The other two answers are cached.
 
 
 def test_the_printed_fixes_work_with_rules_for_captions(curate_here, monkeypatch):
     # The recipe is created while every image has a caption, so it requires text.
-    save(GIVEN)
-    starter()
-    save(GIVEN, None, None)
-    recipe = starter()
+    save_captioned_images(GIVEN)
+    load_starter()
+    save_captioned_images(GIVEN, None, None)
+    recipe = load_starter()
     curate_here(recipe)
     fix = loss_lines(recipe)[-1]
     assert "set `documents.allow_no_text` to true" in fix
 
     # Both settings give all three images a document.
     for changes in {"documents.allow_no_text": True}, {"documents.text": ["{key}"]}:
-        recipe = starter(changes)
+        recipe = load_starter(changes)
         curate_here(recipe)
         assert len(texts_of(recipe)) == 3
 
@@ -146,23 +118,23 @@ def test_the_printed_fixes_work_with_rules_for_captions(curate_here, monkeypatch
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
     model_path = init.create_recipe("images", "data", "model.yaml", captions=True).path
     operator = yaml.safe_load(Path(model_path).read_text())["captions"]["operator"]
-    advised = starter({"captions.operator": operator})
+    advised = load_starter({"captions.operator": operator})
     assert advised.captions.operator.asks_model
     assert advised.captions.operator.keep_given
 
 
 def test_a_source_without_any_caption_needs_allow_no_text():
-    save(None, None)
+    save_captioned_images(None, None)
     # `init` sets `allow_no_text` for these two images without captions, so the check passes.
-    check(starter())
+    check(load_starter())
     with pytest.raises(ConfigError, match="allow_no_text"):
-        check(starter({"documents.allow_no_text": False}))
+        check(load_starter({"documents.allow_no_text": False}))
 
 
 def test_a_larger_copy_without_caption_does_not_replace_the_captioned_one(curate_here):
-    save(GIVEN)
+    save_captioned_images(GIVEN)
     Image.open("data/0.png").resize((192, 192)).save("data/larger.png")
-    recipe = starter()
+    recipe = load_starter()
     curate_here(recipe)
     assert texts_of(recipe) == {"0.png": [GIVEN]}
 
@@ -186,7 +158,7 @@ def test_init_chooses_the_captioner_by_the_number_of_missing_captions(
     # By default, `init` now chooses a local model only for up to three missing captions.
     monkeypatch.setattr(init, "MAX_WRITTEN", 3)
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
-    save(*captions)
+    save_captioned_images(*captions)
     notes = init.create_recipe("images", "data", **options).notes
     assert note in notes[0]
     # The other notes concern unsafe content, an example and the recipe, so there is no warning.

@@ -39,7 +39,7 @@ from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS, FramesInpu
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.chat_server import chat_server, completion
 from tests.pipelines.conftest import this_process
-from tests.pipelines.stages.recaption.test_captions import HOSTILE
+from tests.pipelines.stages.recaption.example_captions import HOSTILE_CAPTIONS
 
 ANSWER = "The cup slides to the left."
 FAILED = {"stage": "frames", "type": "timeout", "message": "the decoder hangs"}
@@ -487,13 +487,13 @@ def test_caption_rules_decide_which_clips_become_documents(clips: Clips, endpoin
 @pytest.mark.integration
 def test_hostile_answers_are_treated_as_plain_text(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
-    answers += HOSTILE
+    answers += HOSTILE_CAPTIONS
     captions = materialize(clips.storage, clips.transitions(**settings))
     documents = materialize(clips.storage, clips.documents(captions))
     document_rows = [row for part in rows_of(clips.storage, documents) for row in part]
     texts = {s["text"] for row in document_rows for s in row["segments"] or () if s["text"]}
     # The texts are stored unchanged, except for lone surrogates and surrounding spaces.
-    expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
+    expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE_CAPTIONS}
     # An answer that fails a check is only left out.
     caption_rows = [row for part in rows_of(clips.storage, captions) for row in part]
     dropped = {

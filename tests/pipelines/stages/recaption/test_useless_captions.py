@@ -11,15 +11,15 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.run import check
 from nextscale.tests.chat_server import chat_server, completion
-from tests.pipelines.stages.recaption.test_missing_captions import (
-    WRITTEN,
-    folder,
-    save,
-    starter,
+from tests.pipelines.stages.recaption.example_captions import (
+    WRITTEN_CAPTION,
+    load_starter,
+    save_captioned_images,
     texts_of,
 )
 
-__all__ = ["folder"]
+pytestmark = pytest.mark.usefixtures("starter_folder")
+
 
 GOOD = "A quilt of many colours."
 MENU = "About us"
@@ -28,9 +28,11 @@ IS_LONG = {"captions.keep_given_if": "length(caption) > 10"}
 
 @pytest.fixture
 def captioner():
-    """The recipe's changes for a server that always answers `WRITTEN`, and its requests."""
+    """The recipe's changes for a server that always answers `WRITTEN_CAPTION`, and its requests."""
     requests = []
-    with chat_server(lambda body: requests.append(body) or (200, completion(WRITTEN))) as url:
+    with chat_server(
+        lambda body: requests.append(body) or (200, completion(WRITTEN_CAPTION))
+    ) as url:
         yield {"captions.operator": {"engine": "openai", "base_url": url, "model": "m"}}, requests
 
 
@@ -40,24 +42,29 @@ def reasons_of(recipe):
 
 def test_only_the_captions_that_fail_the_condition_are_paid_for(curate_here, captioner):
     changes, requests = captioner
-    save(GOOD, MENU, None, GOOD)
+    save_captioned_images(GOOD, MENU, None, GOOD)
     Image.open("data/3.png").resize((80, 80)).save("data/3.png")
 
-    recipe = starter(changes | IS_LONG)
+    recipe = load_starter(changes | IS_LONG)
     curate_here(recipe)
-    expected = {"0.png": [GOOD], "1.png": [WRITTEN], "2.png": [WRITTEN], "3.png": [GOOD]}
+    expected = {
+        "0.png": [GOOD],
+        "1.png": [WRITTEN_CAPTION],
+        "2.png": [WRITTEN_CAPTION],
+        "3.png": [GOOD],
+    }
     assert texts_of(recipe) == expected
     assert len(requests) == 2
 
     # A score is compared as a number: as a text, "96" would be above "100".
     condition = "length(caption) > 10 AND Width BETWEEN 90 AND 100"
-    recipe = starter(changes | {"captions.keep_given_if": condition})
+    recipe = load_starter(changes | {"captions.keep_given_if": condition})
     curate_here(recipe)
-    assert texts_of(recipe) == expected | {"3.png": [WRITTEN]}
+    assert texts_of(recipe) == expected | {"3.png": [WRITTEN_CAPTION]}
     assert len(requests) == 3
 
     # A looser condition restores the given captions.
-    recipe = starter(changes | {"captions.keep_given_if": "width > 0"})
+    recipe = load_starter(changes | {"captions.keep_given_if": "width > 0"})
     curate_here(recipe)
     assert texts_of(recipe) == expected | {"1.png": [MENU]}
     assert len(requests) == 3
@@ -65,28 +72,28 @@ def test_only_the_captions_that_fail_the_condition_are_paid_for(curate_here, cap
 
 def test_a_prompt_can_quote_the_caption_that_it_replaces(curate_here, captioner):
     changes, requests = captioner
-    save(MENU)
+    save_captioned_images(MENU)
     changes["captions.operator"]["prompt"] = "The page says: {caption}. Describe the image."
-    curate_here(starter(changes | IS_LONG))
+    curate_here(load_starter(changes | IS_LONG))
     [request] = requests
     assert f"The page says: {MENU}." in json.dumps(request)
 
 
 def test_new_captions_must_pass_the_rules_for_captions(curate_here, captioner):
     changes, _ = captioner
-    save(GOOD, MENU)
+    save_captioned_images(GOOD, MENU)
     rules = [{"name": "mosaic", "keep": "text NOT LIKE '%mosaic%'"}]
-    recipe = starter(changes | IS_LONG | {"captions.rules": rules})
+    recipe = load_starter(changes | IS_LONG | {"captions.rules": rules})
     curate_here(recipe)
     assert reasons_of(recipe) == {"0.png": None, "1.png": "mosaic"}
 
 
 def test_without_a_model_the_pair_is_rejected_and_a_copy_with_a_good_caption_stays(curate_here):
-    save(GOOD, MENU, None)
+    save_captioned_images(GOOD, MENU, None)
     # The larger copy would win, if its caption were not useless.
     Image.open("data/0.png").resize((192, 192)).save("data/larger.png")
     Path("data/larger.txt").write_text(MENU)
-    recipe = starter(IS_LONG)
+    recipe = load_starter(IS_LONG)
     curate_here(recipe)
     reasons = {"0.png": None, "1.png": "useless_caption", "2.png": None}
     reasons["larger.png"] = "useless_caption"  # This condition needs no media, and comes first.
@@ -95,8 +102,8 @@ def test_without_a_model_the_pair_is_rejected_and_a_copy_with_a_good_caption_sta
 
 
 def test_the_rule_follows_the_condition_in_copies_of_a_recipe():
-    save(GOOD)
-    recipe = starter(IS_LONG)
+    save_captioned_images(GOOD)
+    recipe = load_starter(IS_LONG)
     assert [rule.name for rule in recipe.decide.rules] == ["duplicate", "useless_caption"]
     assert replace(recipe).decide == recipe.decide
     without_condition = replace(recipe, captions=replace(recipe.captions, keep_given_if=None))
@@ -108,6 +115,6 @@ def test_the_rule_follows_the_condition_in_copies_of_a_recipe():
     [("widht > 1", "did you mean `width`"), ("width", "expected a condition"), ("a b c", "SQL")],
 )
 def test_a_mistake_in_the_condition_is_reported_at_its_place(condition, problem):
-    save(GOOD)
+    save_captioned_images(GOOD)
     with pytest.raises(ConfigError, match=rf"^captions\.keep_given_if: .*{problem}"):
-        check(starter({"captions.keep_given_if": condition}))
+        check(load_starter({"captions.keep_given_if": condition}))

@@ -30,8 +30,8 @@ from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.tools.workspace.retry import retry_failed
 from tests.misbehaving_server import Server, misbehaving_server
-from tests.operators.image.test_blocklist import pdq_of
 from tests.pipelines.conftest import this_process
+from tests.sample_images import pdq_of
 
 CAT = "chelsea.png"
 CUP = "coffee.png"

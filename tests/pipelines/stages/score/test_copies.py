@@ -15,7 +15,7 @@ from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.pipelines.run import check
 from nextscale.pipelines.tools.commands.cli import main
 from tests.image_copies import draw_chart, draw_shirt, random_crop, scale
-from tests.pipelines.stages.recaption.test_missing_captions import texts_of
+from tests.pipelines.stages.recaption.example_captions import texts_of
 
 pytestmark = pytest.mark.integration
 CAT = "The face of a tabby cat."

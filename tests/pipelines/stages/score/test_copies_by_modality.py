@@ -10,9 +10,10 @@ from PIL import Image, ImageFilter, ImageOps
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from tests.pipelines.test_starters import curate, data, photo, write_video
+from tests.pipelines.tools.workspace.starter_data import write_pan
 
-__all__ = ["curate", "data", "photo"]
+pytestmark = pytest.mark.usefixtures("data_folder")
+
 
 MORNING = (
     "After I have fed the cat, I make a small cup of strong coffee and drink it at the table. "
@@ -73,7 +74,7 @@ def benchmark_sections(**settings):
     }
 
 
-def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate, images):
+def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate_starter, images):
     Image.open("data/0.png").filter(ImageFilter.GaussianBlur(0.6)).save("data/soft.png")
 
     # An edit has a name, inputs, an instruction and an output. 0.jpg is a smaller copy of 0.png.
@@ -95,22 +96,24 @@ def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate, im
         edit("two smaller inputs", ["0.jpg", "2.jpg"], "Move it.", "1.jpg"),
     ]
     write_rows(distinct_edits + copies)
-    recipe, *_ = curate("pairs")
+    recipe, *_ = curate_starter("pairs")
     kept = {(row["name"], None) for row in distinct_edits}
     assert set(results(recipe)) == kept | {(row["name"], "duplicate") for row in copies}
 
     # With another instruction, the smaller edit is no longer a copy.
     copies[1]["instruction"] = "Push it."
     write_rows(distinct_edits + copies)
-    recipe, *_ = curate("pairs")
+    recipe, *_ = curate_starter("pairs")
     assert ("smaller", None) in results(recipe)
 
 
 @pytest.mark.parametrize("has_groups", [False, True])
-def test_the_longest_copy_of_a_session_stays_in_one_document(curate, images, has_groups):
+def test_the_longest_copy_of_a_session_stays_in_one_document(curate_starter, images, has_groups):
     turns = [edit("", [f"{n}.png"], f"Take step {n}.", f"{n + 1}.png") for n in range(5)]
     write_rows(turns[:1])
-    curate("pairs")  # This single edit is kept at first, but must not split a session later.
+    curate_starter(
+        "pairs"
+    )  # This single edit is kept at first, but must not split a session later.
 
     # The sessions have 1, 3 and 5 turns, and the longest one occurs three times.
     sessions = [turns[:1], turns[:3], turns, turns, turns]
@@ -128,14 +131,14 @@ def test_the_longest_copy_of_a_session_stays_in_one_document(curate, images, has
     write_rows(rows)
     source = {"name": "mine", "kind": "pairs", "path": "data", "columns": columns}
     # Exactly one document remains.
-    *_, [segments] = curate("pairs", {"sources": [source]})
+    *_, [segments] = curate_starter("pairs", {"sources": [source]})
     # Each turn has three segments: the input, the instruction and the output.
     assert [segment["text"] for segment in segments[1::3]] == [f"Take step {n}." for n in range(5)]
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("media", ["texts", "web"])
-def test_the_longest_of_similar_texts_stays(curate, images, media):
+def test_the_longest_of_similar_texts_stays(curate_starter, images, media):
     # The long text occurs twice, and has one more word than the short one.
     texts = [("long", f"{MORNING} Share")] * 2 + [("other", EVENING), ("short", MORNING)]
     if media == "texts":
@@ -144,7 +147,7 @@ def test_the_longest_of_similar_texts_stays(curate, images, media):
         write_rows(
             {"name": name, "texts": [text, None], "images": [None, "0.png"]} for name, text in texts
         )
-    recipe, *_ = curate(media)
+    recipe, *_ = curate_starter(media)
     # Each result has the text's name, and the reason for its rejection or None.
     assert results(recipe) == [
         ("long", "duplicate"),
@@ -155,7 +158,7 @@ def test_the_longest_of_similar_texts_stays(curate, images, media):
 
 
 @pytest.mark.integration
-def test_conversations_are_copies_only_if_texts_and_images_match(curate, images):
+def test_conversations_are_copies_only_if_texts_and_images_match(curate_starter, images):
     shutil.copy("data/0.png", "data/renamed.png")
     chat = {"name": "a", "image": "0.png", "question": "What is in <image>?", "answer": "A cup."}
     changes = [
@@ -164,17 +167,17 @@ def test_conversations_are_copies_only_if_texts_and_images_match(curate, images)
         {"name": "c", "answer": "Tea."},
     ]
     write_rows([chat, *(chat | change for change in changes)])
-    recipe, *_ = curate("conversations")
+    recipe, *_ = curate_starter("conversations")
     # Both conversations `a` have the same bytes, so one is a copy. None means kept.
     assert results(recipe) == [("a", "duplicate"), ("a", None), ("b", None), ("c", None)]
 
 
 @pytest.mark.integration
-def test_equal_spans_of_equal_videos_are_exact_copies(curate, photo):
-    write_video("a", photo, 0, 12)
+def test_equal_spans_of_equal_videos_are_exact_copies(curate_starter, photo):
+    write_pan("a", photo, 0, 12)
     shutil.copy("data/a.mp4", "data/b.mp4")
-    write_video("other", ImageOps.flip(photo), 0, 12)
-    _, reasons, _ = curate("videos", CHEAP_CLIPS | COPY_RULE | {"duplicates.exact": True})
+    write_pan("other", ImageOps.flip(photo), 0, 12)
+    _, reasons, _ = curate_starter("videos", CHEAP_CLIPS | COPY_RULE | {"duplicates.exact": True})
     copies = [key for key, reason in reasons.items() if reason == "duplicate"]
     # Each of the three videos has two clips, and each span of `a` and `b` is kept once.
     assert [*reasons.values()].count(None) == 4
@@ -182,7 +185,7 @@ def test_equal_spans_of_equal_videos_are_exact_copies(curate, photo):
     assert not any(key.startswith("other") for key in copies)
 
 
-def test_any_image_of_an_edit_matches_a_benchmark(curate, images):
+def test_any_image_of_an_edit_matches_a_benchmark(curate_starter, images):
     shutil.copy("data/5.jpg", "benchmark.jpg")
     write_rows(
         [
@@ -193,7 +196,7 @@ def test_any_image_of_an_edit_matches_a_benchmark(curate, images):
             edit("second input", ["0.png", "5.png"], "Move it.", "1.png"),
         ]
     )
-    recipe, _, documents = curate("pairs", benchmark_sections(by=["file", "hash"]))
+    recipe, _, documents = curate_starter("pairs", benchmark_sections(by=["file", "hash"]))
     methods = [method for _, method in results(recipe, "reference_by")]
     # The results are sorted by name. Only the JPEG has the same bytes as the benchmark.
     assert methods == [None, "file", None, "hash", "hash"]
@@ -202,18 +205,18 @@ def test_any_image_of_an_edit_matches_a_benchmark(curate, images):
 
 
 @pytest.mark.integration
-def test_a_frame_of_a_clip_matches_a_benchmark(curate, photo, photos):
-    write_video("cup", photo, 0, 6, bar=48)
-    write_video("cat", Image.open(photos / "chelsea.png"), 0, 6, bar=48)
+def test_a_frame_of_a_clip_matches_a_benchmark(curate_starter, photo, photos):
+    write_pan("cup", photo, 0, 6, bar=48)
+    write_pan("cat", Image.open(photos / "chelsea.png"), 0, 6, bar=48)
     Path("data/damaged.mp4").write_bytes(b"This is not a video.")
 
     # The benchmark is an arbitrary frame of the clip with the cup.
     with av.open("data/cup.mp4") as video:
         list(video.decode(video=0))[10].to_image().save("benchmark.jpg")
     changes = CHEAP_CLIPS | {"clips.shots": None}
-    _, reasons, _ = curate("videos", changes | benchmark_sections())
+    _, reasons, _ = curate_starter("videos", changes | benchmark_sections())
     assert (reasons["cup.mp4"], reasons["cat.mp4"]) == ("benchmark", None)
 
     # A frame is not a file, so it cannot be matched by its bytes.
     with pytest.raises(ConfigError, match="not files: add `hash`"):
-        curate("videos", changes | benchmark_sections(by=["file"]))
+        curate_starter("videos", changes | benchmark_sections(by=["file"]))

@@ -20,7 +20,7 @@ from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
 from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
 from tests.chat_server import chat_server, completion
-from tests.pipelines.tools.workspace.forget.test_places import MODALITIES, add_image, write_recipe
+from tests.pipelines.modality_files import MODALITIES, add_image, write_recipe
 from tests.scenes import query
 
 KEPT = ("kept", None)

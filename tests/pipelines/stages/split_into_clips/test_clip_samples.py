@@ -2,58 +2,31 @@
 
 import json
 import shutil
-from collections.abc import Callable
-from fractions import Fraction
 from functools import partial
 from pathlib import Path
 
-import av
-import numpy as np
-import pyarrow as pa
 import pytest
 
 from nextscale.infra.schema import sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.shots import Shots
-from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import SampleInput
-from nextscale.pipelines.stages.split_into_clips.clip_samples import clip_phase
-from nextscale.pipelines.stages.split_into_clips.shots import cut_phase, duration_phase, shot_phase
-
-FPS = 10
-TableAction = Callable[[Storage, Phase], TableRecord]
-
-
-def write_video(path: Path, lengths_s: tuple[int, ...], num_streams: int = 1) -> None:
-    """Write a video whose shots have these lengths and one colour each, for each stream."""
-    colours = [(200, 30, 30), (20, 20, 180), (240, 240, 240), (10, 90, 10)]
-    with av.open(str(path), "w") as container:
-        streams = []
-        for _ in range(num_streams):
-            stream = container.add_stream("h264", rate=FPS, width=64, height=48, pix_fmt="yuv420p")
-            stream.codec_context.time_base = Fraction(1, FPS)
-            streams.append(stream)
-        for shift, stream in enumerate(streams):
-            times = lengths_s if shift == 0 else lengths_s[::-1]
-            for number, length_s in enumerate(times):
-                image = np.full((48, 64, 3), colours[(number + shift) % 4], np.uint8)
-                for _ in range(length_s * FPS):
-                    container.mux(stream.encode(av.VideoFrame.from_ndarray(image)))
-            container.mux(stream.encode(None))
+from nextscale.pipelines.stages.split_into_clips.shots import cut_phase
+from tests.pipelines.stages.split_into_clips.clip_phases import TableAction, make_clip_samples
+from tests.synthetic_videos import write_coloured_shots
 
 
 @pytest.fixture(scope="session")
 def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Two videos, one with two streams, and a damaged file. Do not write here."""
     folder = tmp_path_factory.mktemp("videos")
-    write_video(folder / "a.mp4", (3, 4, 1, 5))
-    write_video(folder / "b.mp4", (2, 6), num_streams=2)
+    write_coloured_shots(folder / "a.mp4", (3, 4, 1, 5))
+    write_coloured_shots(folder / "b.mp4", (2, 6), num_streams=2)
     (folder / "a.txt").write_text("A video.")
     (folder / "broken.mp4").write_bytes(b"\0\0\0\x18ftypmp42" + bytes(100))
     rows = [
@@ -66,28 +39,9 @@ def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def make_samples(storage: Storage, source: Source, shots: Shots, run: TableAction) -> pa.Table:
-    """Return all samples of a source after its phases."""
-    videos = run(
-        storage, index_phase(storage, source, list_source(source), f"videos/{source.name}")
-    )
-    durations = run(storage, duration_phase(source, videos, shots, Pool()))
-    sections = run(storage, cut_phase(source, videos, durations, shots, Pool(unit_rows=1)))
-    cuts = run(storage, shot_phase(source, durations, sections, shots))
-    samples = run(storage, clip_phase(source, videos, cuts))
-    assert (videos.table, cuts.table, samples.table) == (
-        f"videos/{source.name}",
-        f"shots/{source.name}",
-        f"samples/{source.name}",
-    )
-    assert len(videos.parts) == len(cuts.parts) == len(samples.parts)
-    tables = [storage.read_table(samples.path(part)) for part in range(len(samples.parts))]
-    return pa.concat_tables(tables)
-
-
 def test_each_shot_becomes_a_sample_with_its_own_key_and_id(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video", part_rows=2)
-    samples = make_samples(Storage(str(tmp_path)), source, Shots(), materialize)
+    samples = make_clip_samples(Storage(str(tmp_path)), source, Shots(), materialize)
     rows = {row["key"]: row for row in samples.to_pylist()}
     spans = {key: (r["start_s"], r["end_s"]) for key, r in rows.items() if r["error"] is None}
     # The shot of a.mp4 from 7 to 8 s is shorter than the default minimum of 2 s.
@@ -115,7 +69,7 @@ def test_each_shot_becomes_a_sample_with_its_own_key_and_id(videos: Path, tmp_pa
 
 def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video", video_stream=1)
-    samples = make_samples(Storage(str(tmp_path)), source, Shots(), materialize)
+    samples = make_clip_samples(Storage(str(tmp_path)), source, Shots(), materialize)
     failed_stages = {
         row["key"]: row["error"] and row["error"]["stage"] for row in samples.to_pylist()
     }
@@ -131,7 +85,7 @@ def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path) -> None:
 def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="jsonl", path=str(videos), media="video")
     storage = Storage(str(tmp_path))
-    samples = make_samples(storage, source, Shots(min_clip_s=1.0), materialize).to_pylist()
+    samples = make_clip_samples(storage, source, Shots(min_clip_s=1.0), materialize).to_pylist()
     # A row of a JSONL file is named after its byte offset.
     second_row_offset = (videos / "t.jsonl").read_bytes().index(b"\n") + 1
     motion_by_clip = {
@@ -163,10 +117,12 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
 
 def test_the_parts_of_a_long_take_keep_its_caption(tmp_path: Path) -> None:
     # A single shot of 9 s is split into two clips of at most 5 s.
-    write_video(tmp_path / "a.mp4", (9,))
+    write_coloured_shots(tmp_path / "a.mp4", (9,))
     (tmp_path / "a.txt").write_text("A red wall.")
     source = Source(name="s", kind="folder", path=str(tmp_path), media="video")
-    samples = make_samples(Storage(str(tmp_path / "ws")), source, Shots(max_clip_s=5), materialize)
+    samples = make_clip_samples(
+        Storage(str(tmp_path / "ws")), source, Shots(max_clip_s=5), materialize
+    )
     assert samples["caption"].to_pylist() == ["A red wall."] * 2
 
 
@@ -191,14 +147,14 @@ def test_a_retry_cuts_a_video_that_was_missing_at_first(videos: Path, tmp_path: 
 
     def keys(run: TableAction) -> set[tuple[str, bool]]:
         # The result has each sample's key, and whether the sample succeeded.
-        rows = make_samples(storage, source, Shots(), run).to_pylist()
+        rows = make_clip_samples(storage, source, Shots(), run).to_pylist()
         return {(row["key"], row["error"] is None) for row in rows}
 
     keys_before = keys(materialize)
     missing_name = "gone.mp4"
 
     # The missing video appears, with shots of 3 and 4 s. They replace its failed sample.
-    write_video(root / "gone.mp4", (3, 4))
+    write_coloured_shots(root / "gone.mp4", (3, 4))
     keys_after = keys(partial(materialize, retry=Retry()))
     assert keys_before - keys_after == {(missing_name, False)}
     assert keys_after - keys_before == {

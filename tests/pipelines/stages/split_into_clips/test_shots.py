@@ -13,30 +13,30 @@ from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.source import Source
-from tests.operators.video.test_shot_cuts import FPS, NAMES, blend, pan
-from tests.pipelines.stages.split_into_clips.test_clip_samples import make_samples
+from tests.pipelines.stages.split_into_clips.clip_phases import make_clip_samples
+from tests.synthetic_videos import PAN_FPS, PAN_PHOTOS, blend, pan
 
 
 @pytest.fixture(scope="module")
 def source(photos, tmp_path_factory):
     """A video of 34 s with a cut at 4 s, a dissolve from 7 to 8 s, a flash and a pause of 15 s."""
-    first, second, third, fourth, fifth = (pan(photos / name, 100) for name in NAMES)
+    first, second, third, fourth, fifth = (pan(photos / name, 100) for name in PAN_PHOTOS)
     fourth[25] = 255
     pieces = [first, second[:75], blend(second[75:], third[:25]), third[25:], fourth, fifth]
     folder = tmp_path_factory.mktemp("videos")
     with av.open(str(folder / "a.mkv"), "w") as container:
-        stream = container.add_stream("h264", rate=FPS, width=96, height=54)
-        stream.codec_context.time_base = Fraction(1, FPS)
+        stream = container.add_stream("h264", rate=PAN_FPS, width=96, height=54)
+        stream.codec_context.time_base = Fraction(1, PAN_FPS)
         for number, rgb in enumerate(np.concatenate(pieces).astype(np.uint8)):
             frame = av.VideoFrame.from_ndarray(rgb, format="rgb24")
-            frame.pts = number if number < 15 * FPS else number + 15 * FPS
+            frame.pts = number if number < 15 * PAN_FPS else number + 15 * PAN_FPS
             container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
     return Source(name="s", kind="folder", path=str(folder), media="video")
 
 
 def clips(folder, source, run=materialize, **settings):
-    samples = make_samples(Storage(str(folder)), source, Shots(**settings), run).to_pylist()
+    samples = make_clip_samples(Storage(str(folder)), source, Shots(**settings), run).to_pylist()
     return sorted(row["error"] or (row["start_s"], row["end_s"]) for row in samples)
 
 

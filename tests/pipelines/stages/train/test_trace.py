@@ -2,7 +2,6 @@
 
 import glob
 import json
-import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -34,10 +33,10 @@ from nextscale.pipelines.tools.workspace.forget.purge_traces import (
     purge_traces,
 )
 from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.model import Decoder
 from nextscale.trainer.pinned_packs import pin_or_warn
 from nextscale.trainer.train import train
 from tests.clusters.clouds import cloud_bucket
+from tests.pipelines.stages.train.watched_training import train_and_watch
 from tests.processes import run_code
 from tests.schedules import SQUARE_ROW, first_scales
 from tests.trainer.conftest import TINY
@@ -74,38 +73,6 @@ def make_documents(task, numbers, num_images=1):
         prompt = Text(np.arange(2), loss=task != "t2i")
         documents[str(number)] = task, [prompt, Image(schedule, codes, codes)] * num_images
     return documents
-
-
-def train_and_watch(packs, output, epochs):
-    """Train, and write what each forward pass of a step receives to ``received.jsonl``."""
-    forward = Decoder.forward
-    rank = int(os.environ.get("RANK", "0"))
-    received = []
-
-    def watch(model, pack):
-        result = forward(model, pack)
-        first_images = {image.document: image for image in reversed(pack.images)}
-        documents = []
-        for position, image in first_images.items():
-            weights = pack.weights * (pack.loss_document == position)
-            loss = float((weights * result.cross_entropy).sum() / weights.sum())
-            starts_with_image = int(pack.key_start[image.start]) == image.start
-            doc_id = str(int(pack.input_codes[image.first_code]))
-            documents.append((doc_id, position, starts_with_image, loss))
-        received.append(documents)
-        return result
-
-    config = TrainConfig(
-        packs=packs, output=output, model=TINY, steps=99, epochs=int(epochs), seed=3,
-        micro_batches=2, checkpoint_every=7, keep_checkpoints=99,
-    )  # fmt: skip
-    with patch.object(Decoder, "forward", watch):
-        result = train(config)
-    steps = np.arange(result.resumed_from + 1, result.steps + 1).repeat(2).tolist()
-    with open(f"{output}/received.jsonl", "a") as file:
-        for step, documents in zip(steps, received[-len(steps) :], strict=True):
-            for document in documents:
-                print(json.dumps([step, rank, *document]), file=file, flush=True)
 
 
 @pytest.mark.nightly
@@ -152,7 +119,10 @@ def test_the_views_match_the_model_inputs_on_two_ranks_and_after_resuming_on_one
             assert [loss for (loss,) in rows] == pytest.approx(logged_losses)
 
     # The first run trains for two epochs on two ranks.
-    code = "from tests.pipelines.stages.train.test_trace import *; train_and_watch(*sys.argv[1:])"
+    code = (
+        "from tests.pipelines.stages.train.watched_training import train_and_watch\n"
+        "train_and_watch(*sys.argv[1:])"
+    )
     run_code(code, storage.path(TABLE), output, 2, num_ranks=2)
     first_inputs = take_received()
     compare(first_inputs)

@@ -1,11 +1,11 @@
-"""Write a video and an edit that the starters keep."""
+"""Write images, videos and an edit for the tests of the starters."""
 
 import json
 from pathlib import Path
 
 import av
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageOps
 
 
 def _draw(photos: Path, left: int | None) -> Image.Image:
@@ -34,3 +34,20 @@ def write_edit(photos: Path, folder: Path) -> None:
     row = {"input_images": ["before.png"], "output_image": "after.png"}
     row["instruction"] = "Add a portrait of a smiling woman"
     (folder / "edits.jsonl").write_text(json.dumps(row))
+
+
+def save_photo(name, image, caption="A cup of coffee.", quality=92, **metadata):
+    image.save(f"data/{name}.jpg", quality=quality)
+    Path(f"data/{name}.json").write_text(json.dumps({"caption": caption, **metadata}))
+
+
+def write_pan(name, photo, start_s, end_s, bar=0):
+    """Write a pan. The brightness of its top left corner is ten times the time in seconds."""
+    with av.open(f"data/{name}.mp4", "w") as video:
+        stream = video.add_stream("libx264", rate=4, width=384, height=256 + 2 * bar)
+        for number in range(4 * start_s, 4 * end_s):
+            frame = photo.resize((1200, 800)).crop((8 * number, 300, 8 * number + 384, 556))
+            frame.paste((round(2.5 * number),) * 3, (0, 0, 64, 64))
+            frame = ImageOps.expand(frame, (0, bar))
+            video.mux(stream.encode(av.VideoFrame.from_image(frame)))
+        video.mux(stream.encode())

@@ -17,7 +17,7 @@ from nextscale.pipelines.sources.join import annotate_tables
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.tools.workspace.init import create_recipe
-from tests.pipelines.sources.test_pair_formats import tar
+from tests.pipelines.sources.source_files import tar
 
 CAT = "A cat, on a mat."
 DOG = "A dog in the fog."

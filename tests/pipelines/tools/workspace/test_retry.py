@@ -1,6 +1,6 @@
 """Retries compute only failed rows, and may be killed.
 
-The driver that is killed is this module, run with a job as JSON. It joins the session of all tests.
+The driver that is killed is retry_driver.py. It joins the session of all tests.
 """
 
 import dataclasses
@@ -29,41 +29,25 @@ from nextscale.infra.schema import ERROR, REJECTIONS
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.execution import run_phase
-from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe, default_scores
+from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.tools.workspace.retry import RetryCounts, check_choice, failed_rows, retry
+from nextscale.pipelines.tools.workspace.retry import RetryCounts, check_choice, failed_rows
 from tests.answers import read_answers
 from tests.chat_server import chat_server, completion
+from tests.pipelines.tools.workspace.retry_driver import (
+    captioned_recipe,
+    make_recipe,
+    run_retry,
+)
 
-POOL = Pool(unit_rows=2, batch_rows=2)
-HEURISTICS = dataclasses.replace(default_scores()[0], pool=POOL)
 MISSING = ("china.jpg", "coffee.png", "rocket.jpg")
-
-
-def make_recipe(workspace: Path, images: Path, **changes: Any) -> ImageRecipe:
-    values: dict[str, Any] = {
-        "dataset": "photos",
-        "workspace": str(workspace),
-        "sources": (Source(name="p", kind="parquet", path=str(images), part_files=1),),
-        "scores": (HEURISTICS,),
-        "decide": Decide(rules=(Rule(name="small", keep="width >= 256"),)),
-        "captions": Captions(pool=POOL),
-        "documents": ImageDocuments(pool=POOL),
-    }
-    return ImageRecipe(**(values | changes))
-
-
-def run_retry(recipe: ImageRecipe, choice: Retry) -> list[RetryCounts]:
-    check_choice(recipe, choice)
-    return retry(recipe, choice)
 
 
 def parts(recipe: ImageRecipe) -> dict[str, list[str]]:
@@ -312,16 +296,6 @@ def endpoint() -> Iterator[Endpoint]:
         endpoint.has_ended.set()
 
 
-def captioned_recipe(workspace: Path, photos: Path, url: str) -> ImageRecipe:
-    caption = Caption(engine="openai", base_url=url, model="m", concurrency=1, max_retries=0)
-    return make_recipe(
-        workspace,
-        photos,
-        sources=(Source(name="p", kind="folder", path=str(photos), part_rows=100),),
-        captions=Captions(operator=caption, pool=Pool(unit_rows=1, batch_rows=1)),
-    )
-
-
 @pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
@@ -346,9 +320,9 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     job = {"workspace": str(workspace), "photos": str(photos), "url": endpoint.url}
     job["address"] = ray.get_runtime_context().gcs_address
     with open(tmp_path / "driver.log", "w") as log:
-        # This runs `main` of this module, which retries the failed captions.
+        # The driver retries the failed captions.
         driver = subprocess.Popen(
-            [sys.executable, "-m", "tests.pipelines.tools.workspace.test_retry", json.dumps(job)],
+            [sys.executable, "-m", "tests.pipelines.tools.workspace.retry_driver", json.dumps(job)],
             stdout=log,
             stderr=log,
             cwd=Path(__file__).parents[4],
@@ -403,15 +377,3 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
 
     # The same command again does not find anything to do.
     assert run_retry(recipe, Retry(stage="caption")) == []
-
-
-def main(job: dict[str, str]) -> None:
-    from nextscale.infra.cluster import session
-
-    recipe = captioned_recipe(Path(job["workspace"]), Path(job["photos"]), job["url"])
-    with session(job["address"]):
-        run_retry(recipe, Retry(stage="caption"))
-
-
-if __name__ == "__main__":
-    main(json.loads(sys.argv[1]))

@@ -9,10 +9,10 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.workspace import init
 from nextscale.tests.chat_server import MODEL, chat_server, completion
-from tests.pipelines.test_starters import data, photo, save
-from tests.pipelines.tools.workspace.starter_data import write_edit, write_event
+from tests.pipelines.tools.workspace.starter_data import save_photo, write_edit, write_event
 
-__all__ = ["data", "photo"]
+pytestmark = pytest.mark.usefixtures("data_folder")
+
 
 TEXT = "A face moves to the right."
 
@@ -57,7 +57,7 @@ def test_a_recipe_that_expects_texts_between_frames_without_a_model_gets_a_remar
 
 
 def test_the_server_captions_images(url, photo):
-    save("cup", photo)
+    save_photo("cup", photo)
     recipe, notes = create("images", server=f"{url}/")
     caption = recipe.captions.operator
     assert (caption.base_url, caption.model, caption.keep_given) == (url, MODEL, True)

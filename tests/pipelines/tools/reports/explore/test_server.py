@@ -20,8 +20,8 @@ from nextscale.pipelines.tools.reports.explore.server import create_server
 from nextscale.pipelines.tools.reports.explore.views import Explorer
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.clips import write_clip
-from tests.pipelines.stages.recaption.test_choices import packed_texts
-from tests.pipelines.tools.workspace.forget.test_places import add_image, write_recipe
+from tests.pipelines.modality_files import add_image, write_recipe
+from tests.pipelines.stages.recaption.example_captions import packed_texts
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
 
 pytestmark = pytest.mark.xdist_group("explore")

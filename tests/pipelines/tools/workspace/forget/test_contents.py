@@ -20,7 +20,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
-from tests.pipelines.stages.split_into_clips.test_clip_samples import write_video
+from tests.synthetic_videos import write_coloured_shots
 
 pytestmark = pytest.mark.integration
 KEPT = "FROM results WHERE status = 'kept'"
@@ -131,7 +131,7 @@ def test_the_download_of_a_failed_sample_is_erased(photos):
 def test_removed_footage_is_also_removed_from_the_clips_of_other_sources():
     Path("spans").mkdir()
     # Two sources contain the same video of 9 seconds. Each span is (start, end) in seconds.
-    write_video(Path("spans/a.mp4"), (9,))
+    write_coloured_shots(Path("spans/a.mp4"), (9,))
     shutil.copytree("spans", "other")
     sections = {"media": "video", "scores": [], "frames": {"flow": {"method": "dis"}}}
 
@@ -187,7 +187,7 @@ def test_the_input_of_a_deleted_edit_does_not_join_another_edit():
 def test_a_clip_without_an_end_overlaps_all_later_footage(removed, later):
     """Each span is (start, end) in seconds, in a video of 9 seconds."""
     Path("spans").mkdir()
-    write_video(Path("spans/a.mp4"), (9,))
+    write_coloured_shots(Path("spans/a.mp4"), (9,))
     sections = {"media": "video", "scores": [], "frames": {"flow": {"method": "dis"}}}
     recipe = save_recipe("spans", "jsonl", **sections)
 

@@ -20,8 +20,8 @@ from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.projects import index_clips
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
-from tests.pipelines.stages.split_into_clips.test_clip_samples import write_video
 from tests.scenes import query
+from tests.synthetic_videos import write_coloured_shots
 
 ANNA = "(metadata ->> 'user') = 'anna'"
 
@@ -175,7 +175,7 @@ def cut_videos(shots):
 @pytest.mark.parametrize("was_cut_differently", [False, True])
 def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differently):
     # The shots last 3, 12 and 3 seconds. The removed clip covers the seconds 3 to 9.
-    write_video(Path("data/a.mp4"), (3, 12, 3))
+    write_coloured_shots(Path("data/a.mp4"), (3, 12, 3))
     if was_cut_differently:
         cut_videos({"max_clip_s": 4})
     assert forget_samples(cut_videos({"max_clip_s": 6}), Request("end_s = 9", verify=True))
@@ -189,8 +189,8 @@ def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differ
 
 def test_a_video_that_is_also_stored_uncut_is_removed_as_a_whole():
     # a.mp4 has shots of 3 and 4 seconds, and b.mp4 has one shot.
-    write_video(Path("data/a.mp4"), (3, 4))
-    write_video(Path("data/b.mp4"), (5,))
+    write_coloured_shots(Path("data/a.mp4"), (3, 4))
+    write_coloured_shots(Path("data/b.mp4"), (5,))
     # Index the videos uncut, and then cut into shots.
     cut_videos(None)
     recipe = cut_videos({})

@@ -1,0 +1,29 @@
+"""The packages of nextscale, their modules, and the syntax trees of these modules."""
+
+import ast
+from functools import cache
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+MAY_IMPORT = {
+    "infra": set(),
+    "operators": {"infra"},
+    "tokenize_offline": {"operators", "infra"},
+    "packing": {"infra"},
+    "trainer": {"packing", "infra"},
+    "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
+    "lab": {"pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
+}
+
+
+def modules(package: str) -> list[Path]:
+    """Return the modules of a package, without the scripts that create its bundled weights."""
+    return sorted(path for path in (ROOT / package).rglob("*.py") if path.parent.name != "weights")
+
+
+PRODUCT = [path for package in MAY_IMPORT for path in modules(package)]
+
+
+@cache
+def parse_module(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"))
