@@ -4,6 +4,7 @@ This is the only module outside ``pipelines/`` that imports Ray.
 """
 
 import ast
+import itertools
 import json
 import logging
 import os
@@ -15,12 +16,13 @@ import sysconfig
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from types import ModuleType
 from typing import Any
 
+import psutil
 import ray
 from ray.autoscaler.sdk import request_resources
 from ray.data import DataContext
@@ -193,20 +195,45 @@ def _exit_if_head_is_lost() -> Iterator[None]:
 
 
 def _start(num_cpus: int | None) -> None:
-    """Start a session on this machine. Raises ConfigError if it does not start."""
-    try:
-        _init(
-            address="local",  # Otherwise, Ray joins a cluster that runs on this machine.
-            num_cpus=num_cpus,
-            include_dashboard=False,
-            # Without GPUs, stages are fused and exchange little data.
-            object_store_memory=None if shutil.which("nvidia-smi") else 512 * 2**20,
-        )
-    except Exception as error:  # Ray raises this base class after a timeout.
-        raise ConfigError(
-            f"Ray did not start ({' '.join(str(error).split())[:200]}): end other programs if this "
-            "machine is busy or has little free memory, and run the command again"
-        ) from error
+    """Start a session on this machine. Raises ConfigError if it does not start.
+
+    Ray 2.61 waits 30 s for its node, and no setting changes this. A start that times out is
+    therefore repeated, until `START_TIMEOUT_S` has passed.
+    """
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    earlier_processes = psutil.Process().children()
+    for attempt in itertools.count():
+        try:
+            _init(
+                address="local",  # Otherwise, Ray joins a cluster that runs on this machine.
+                num_cpus=num_cpus,
+                include_dashboard=False,
+                # Without GPUs, stages are fused and exchange little data.
+                object_store_memory=None if shutil.which("nvidia-smi") else 512 * 2**20,
+            )
+            return
+        except Exception as error:  # Ray raises this base class after a timeout.
+            _kill_ray_processes(earlier_processes)
+            reason = " ".join(str(error).split())[:200]
+            if "timed out" not in reason.lower() or time.monotonic() >= deadline_s:
+                raise ConfigError(
+                    f"Ray did not start ({reason}): end other programs if this machine is busy or "
+                    "has little free memory, and run the command again"
+                ) from error
+        if attempt == 0:
+            logger.warning(
+                "  Ray did not start in time, as on a busy machine: trying again for up to "
+                f"{START_TIMEOUT_S // 60} minutes"
+            )
+
+
+def _kill_ray_processes(spared: list[psutil.Process]) -> None:
+    """Kill Ray's children of this process, which `ray.shutdown` misses after a failed start."""
+    ray_folder = str(Path(ray.__file__).parent)
+    for child in psutil.Process().children():
+        with suppress(psutil.Error):  # The process may have ended meanwhile.
+            if child not in spared and any(word.startswith(ray_folder) for word in child.cmdline()):
+                child.kill()
 
 
 def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...]) -> None:

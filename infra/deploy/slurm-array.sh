@@ -13,6 +13,7 @@ cluster=$PWD/.nextscale-cluster-$SLURM_ARRAY_JOB_ID
 log=$PWD/ray-${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID.log # apart from the output of the command
 port=${NEXTSCALE_PORT:-6379}
 silence_s=120 # after which workers replace a head
+starts_left=10 # Ray gives up after 30 s, so a busy node gets five minutes.
 # The tasks share a secret, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 
@@ -34,16 +35,33 @@ stop_ray() { [ -z "${ray:-}" ] || kill -KILL "$ray" 2>/dev/null || true; }
 
 answers() { timeout 10 bash -c ": </dev/tcp/${1/://}" 2>/dev/null; }
 
+count_started_nodes() { grep -c 'Ray runtime started' "$log" || true; }
+
+# Fails if Ray gives up. An open port proves nothing, because Ray opens it before its node starts.
+start_head() {
+  local earlier_nodes
+  touch "$log"
+  earlier_nodes=$(count_started_nodes)
+  start_ray "${block_sigterm[@]}" "$bin/ray" start --head --port "$port" --include-dashboard false
+  until (($(count_started_nodes) > earlier_nodes)); do
+    kill -0 "$ray" 2>/dev/null || return 1
+    sleep 1
+  done
+}
+
+# Only returns if Ray does not start. Any task may then become the next head.
 run_head() {
   trap 'stop_ray; touch "$head/ended" 2>/dev/null || true' EXIT
   local address status=0
   address=$(hostname):$port
   RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
-  start_ray "${block_sigterm[@]}" "$bin/ray" start --head --port "$port" --include-dashboard false
-  until answers "$address"; do
-    kill -0 "$ray" 2>/dev/null || { echo "Ray did not start: see $log" >&2; exit 2; }
-    sleep 1
-  done
+  if ! start_head; then
+    ((--starts_left)) || { echo "Ray did not start: see $log" >&2; exit 2; }
+    echo "Ray did not start, as on a busy node: trying again" >&2
+    touch "$head/ended" 2>/dev/null || true
+    trap stop_ray EXIT
+    return
+  fi
   echo "$address $RAY_AUTH_TOKEN" >"$head/new"
   mv "$head/new" "$head/address"
   trap : TERM # Slurm ends a task when this shell ends, but the command must release its leases

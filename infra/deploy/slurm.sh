@@ -27,8 +27,9 @@ os.execvp(sys.argv[1], sys.argv[1:])')
 
 # Ray gives up if a node does not start within 30 s, for example because the file system is busy.
 repeat='until "$@"; do sleep 5; done'
-"${block_sigterm[@]}" bash -c "$repeat" _ \
-  "$bin/ray" start --head --port 6379 --include-dashboard false --block >>"$log" 2>&1 &
+notice="Ray did not start, as on a busy node: trying again"
+"${block_sigterm[@]}" bash -c 'until "$@"; do echo "$0" >&3; sleep 5; done' "$notice" \
+  "$bin/ray" start --head --port 6379 --include-dashboard false --block 3>&2 >>"$log" 2>&1 &
 head_loop=$!
 disown
 stop_ray() {

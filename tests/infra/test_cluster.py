@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -50,10 +51,62 @@ def test_a_failed_start_of_ray_is_reported_and_restores_the_signal_handler(
         raise Exception("The current node timed out during startup.")
 
     monkeypatch.setattr(ray, "init", time_out)
+    monkeypatch.setattr(cluster, "START_TIMEOUT_S", 0)
     handler = signal.getsignal(signal.SIGTERM)
     with pytest.raises(ConfigError, match=r"Ray did not start \(The current node timed out"):
         cluster._start(1)
     assert signal.getsignal(signal.SIGTERM) is handler
+
+
+def test_only_a_start_that_timed_out_is_repeated_and_one_line_says_so(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    timeout = Exception("The current node timed out during startup.")
+    init = Mock(side_effect=[timeout, timeout, None, ValueError("no memory"), None])
+    monkeypatch.setattr(ray, "init", init)
+    cluster._start(1)
+    assert init.call_count == 3
+    assert caplog.messages == [
+        "  Ray did not start in time, as on a busy machine: trying again for up to 5 minutes"
+    ]
+
+    with pytest.raises(ConfigError, match=r"Ray did not start \(no memory\)"):
+        cluster._start(1)
+
+
+# Ray's first node does not register in time, and its clock skips the 30 s of waiting.
+LATE_NODE = """
+import itertools, subprocess, time
+from types import SimpleNamespace
+import psutil, ray
+from ray._private import node, services
+from nextscale.infra.cluster import session
+
+get_node = services.get_node
+first_processes = []
+other_programs = []
+
+def get_late_node(*arguments):
+    if first_processes:
+        node.time = time
+        return get_node(*arguments)
+    first_processes.extend(psutil.Process().children())
+    other_programs.append(subprocess.Popen(["cat"], stdin=subprocess.PIPE))
+    raise RuntimeError("The node has not registered.")
+
+services.get_node = get_late_node
+node.time = SimpleNamespace(**vars(time) | {"monotonic": itertools.count(step=60).__next__})
+with session(num_cpus=1):
+    assert ray.cluster_resources()["CPU"] == 1
+    assert len(first_processes) >= 2
+    assert not psutil.wait_procs(first_processes, timeout=60)[1]
+    assert other_programs[0].poll() is None
+"""
+
+
+@pytest.mark.integration
+def test_ray_starts_after_a_timeout_without_the_processes_of_its_first_start() -> None:
+    subprocess.run([sys.executable, "-c", LATE_NODE], cwd=ROOT, check=True)
 
 
 @pytest.mark.usefixtures("ray_session")

@@ -109,3 +109,42 @@ def test_only_an_interrupted_training_is_requeued(tmp_path, srun, status, is_req
     training_command, *other_commands = result.stdout.splitlines()
     assert training_command.endswith("/.venv/bin/nextscale train run.yaml steps=5")
     assert (result.returncode, other_commands) == (status, ["scontrol requeue 7"] * is_requeued)
+
+
+# This `ray start` gives up until it has been called `num_failures` times.
+LATE_RAY = """
+echo start >> calls
+[ "$(wc -l < calls)" -gt {num_failures} ] || exit 1
+echo "Ray runtime started."
+exec tail -f /dev/null
+"""
+
+
+@pytest.mark.parametrize(
+    ("num_failures", "status", "calls"),
+    [(0, 0, ["start", "curate"]), (2, 0, ["start"] * 3 + ["curate"]), (99, 2, ["start"] * 10)],
+)
+def test_the_head_of_an_array_runs_its_command_when_ray_has_started(
+    tmp_path, num_failures, status, calls
+):
+    programs = tmp_path / ".venv/bin"
+    programs.mkdir(parents=True)
+    scripts = {
+        "ray": LATE_RAY.format(num_failures=num_failures),
+        "python": 'shift 2; exec "$@"',  # The real one only blocks a signal.
+        "nextscale": 'echo "$1" >> calls',
+        "scancel": "",
+        "sleep": "/bin/sleep 0.01",
+    }
+    for name, code in scripts.items():
+        (programs / name).write_text(f"#!/bin/sh\n{code}\n")
+        (programs / name).chmod(0o755)
+    # A task that was requeued, or that was a worker before, has an earlier start in its log.
+    (tmp_path / "ray-7_1.log").write_text("Ray runtime started.\n")
+    variables = {"PATH": f"{programs}:{os.environ['PATH']}"}
+    variables |= {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
+    command = ["bash", str(DEPLOY / "slurm-array.sh"), "curate", "recipe.yaml"]
+    result = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert result.returncode == status, result.stderr
+    assert (tmp_path / "calls").read_text().split() == calls
+    assert result.stderr.count("trying again") == calls.count("start") - 1
