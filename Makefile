@@ -71,7 +71,7 @@ test: PROCESSES = 2
 test: setup  ## the fast tests, or those of one package: make test PACKAGE=packing
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
 
-test-integration: setup  ## slower tests, and those with Ray, servers or models; SLICE=N selects as CI on day N
+test-integration: setup  ## slower tests, and those with Ray, servers or models; SLICE=N adds nightly slice N
 	$(BIN)/pytest $(TEST_OPTIONS) -m $(if $(SLICE),integration --nightly-slice $(SLICE),'integration and not nightly') tests/$(PACKAGE)
 
 # vLLM for tests on a CPU. This environment sees .venv, and adds the pins that differ, without GPU kernels.

@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tiers import SLICE_S, assign_slices
+from tests.durations import list_test_names, load_durations
+from tests.tiers import BUDGETS_S, SLICE_S, assign_slices
 
 ROOT = Path(__file__).parents[1]
 EXAMPLE = """
@@ -54,8 +55,17 @@ def project(tmp_path: Path) -> Path:
     (tmp_path / "tests").mkdir()
     for name in ("tiers.py", "durations.py"):
         shutil.copy(ROOT / "tests" / name, tmp_path / "tests")
-    (tmp_path / "tests/durations.json").write_text("{}")
+    write_durations(tmp_path)
     return tmp_path
+
+
+def write_durations(project: Path, **tiers: dict[str, float]) -> None:
+    durations = {tier: {} for tier in BUDGETS_S} | tiers
+    (project / "tests/durations.json").write_text(json.dumps(durations))
+
+
+def read_durations(project: Path) -> dict[str, dict[str, float]]:
+    return json.loads((project / "tests/durations.json").read_text())
 
 
 def run_pytest(project: Path, *options: str) -> str:
@@ -68,38 +78,37 @@ def passed_tests(output: str) -> set[str]:
     return set(re.findall(r"^PASSED tests/(\S+?)(?:\[|@|$)", output, re.MULTILINE))
 
 
-def test_a_measured_slow_test_leaves_the_fast_tier(project: Path) -> None:
-    (project / "tests/test_a.py").write_text(EXAMPLE)
-    run_pytest(project, "--store-durations")
-    durations = json.loads((project / "tests/durations.json").read_text())
-    assert durations.keys() == {"test_a.py::test_is_slow", "test_a.py::test_is_essential"}
-
-    selected = run_pytest(project, "-m", "integration", "--collect-only", "-q")
-    assert re.findall(r"::(\w+)", selected) == ["test_is_slow"]
-
-
-def test_a_skipped_or_failed_test_keeps_its_duration(project: Path) -> None:
-    (project / "tests/test_a.py").write_text(UNFINISHED)
-    durations = {"test_a.py::test_is_skipped": 50.0, "test_a.py::test_fails": 60.0}
-    (project / "tests/durations.json").write_text(json.dumps(durations))
+def test_a_measured_test_gets_its_tier_and_an_unfinished_one_keeps_it(project: Path) -> None:
+    (project / "tests/test_a.py").write_text(EXAMPLE + UNFINISHED)
+    unfinished = {"test_a.py::test_is_skipped": 50.0, "test_a.py::test_fails": 60.0}
+    outdated = {"test_a.py::test_shares_a_fixture": 70.0, "test_a.py::test_is_gone": 80.0}
+    write_durations(project, integration=unfinished | outdated)
     with pytest.raises(subprocess.CalledProcessError) as error:
         run_pytest(project, "--store-durations")
-    assert "1 failed, 1 skipped" in error.value.stdout
-    assert json.loads((project / "tests/durations.json").read_text()) == durations
+    assert "1 failed, 22 passed, 1 skipped" in error.value.stdout
+
+    durations = read_durations(project)
+    quick = durations["quick"]
+    assert quick.keys() == {"test_a.py::test_shares_a_fixture", "test_a.py::test_is_essential"}
+    assert min(quick.values()) >= 0.6  # The time of all cases together includes their fixture.
+    assert durations["integration"].pop("test_a.py::test_is_slow") >= 0.6
+    assert durations["integration"] == unfinished
+
+    selected = run_pytest(project, "-m", "integration", "--collect-only", "-q")
+    assert re.findall(r"::(\w+)", selected) == ["test_is_slow", "test_is_skipped", "test_fails"]
 
 
-def test_consecutive_days_run_each_nightly_test_once_and_name_it(project: Path) -> None:
-    (project / "tests/test_always.py").write_text("def test_short():\n    pass\n")
-    for name in "abcd":
+def test_each_day_runs_all_other_tests_and_names_its_nightly_ones(project: Path) -> None:
+    (project / "tests/test_always.py").write_text("def test_slow():\n    pass\n")
+    for name in "abc":
         (project / f"tests/test_{name}.py").write_text(NIGHTLY)
-    shares = {"a": 0.6, "b": 0.3, "c": 0.6, "d": 5}
-    durations = {f"test_{name}.py::test_long": share * SLICE_S for name, share in shares.items()}
-    (project / "tests/durations.json").write_text(json.dumps(durations))
+    shares = {"a": 0.6, "b": 0.3, "c": 5}
+    nightly = {f"test_{name}.py::test_long": share * SLICE_S for name, share in shares.items()}
+    always = "test_always.py::test_slow"
+    write_durations(project, nightly=nightly, integration={always: SLICE_S})
 
     first = run_pytest(project, "--nightly-slice", "20000")
     assert "nightly slice 0 (of 0 to 1): 1 of tests/test_a.py, 1 of tests/test_b.py" in first
-    assert "only in `make test-nightly`: test_d.py::test_long" in first
-    always = "test_always.py::test_short"
     assert passed_tests(first) == {always, "test_a.py::test_long", "test_b.py::test_long"}
 
     # With xdist, only the workers collect tests, and they cannot print.
@@ -108,18 +117,15 @@ def test_consecutive_days_run_each_nightly_test_once_and_name_it(project: Path) 
     assert passed_tests(second) == {always, "test_c.py::test_long"}
 
 
-def test_two_days_run_each_slow_test_once_and_a_promise_twice(project: Path) -> None:
-    tests = [f"def test_{name}():\n    pass\n" for name in "abcde"]
-    text = "import pytest\n@pytest.mark.promise\n" + "".join(tests)
-    (project / "tests/test_x.py").write_text(text)
-    seconds = {"a": 50, "b": 20, "c": 10, "d": 10, "e": 1}
-    durations = {f"test_x.py::test_{name}": case_s for name, case_s in seconds.items()}
-    (project / "tests/durations.json").write_text(json.dumps(durations))
+@pytest.mark.parametrize("tier", BUDGETS_S)
+def test_the_stored_durations_fit_the_budget_of_their_tier(tier: str) -> None:
+    total_s = sum(load_durations()[tier].values())
+    assert total_s <= BUDGETS_S[tier], f"Make a test of the tier `{tier}` cheaper."
 
-    for day, expected, num_left in (("20000", "abe", 2), ("20001", "acde", 1)):
-        output = run_pytest(project, "--nightly-slice", day)
-        assert passed_tests(output) == {f"test_x.py::test_{name}" for name in expected}
-        assert f"day {day} leaves out {num_left} of 3" in output
+
+def test_each_stored_duration_has_a_test() -> None:
+    stored_names = {name for entries in load_durations().values() for name in entries}
+    assert not stored_names - list_test_names(), "Run these files with --store-durations."
 
 
 @given(st.lists(st.integers(0, int(2 * SLICE_S))))
