@@ -1,6 +1,9 @@
 """The two examples, with their published models, on two Ray nodes and an object store."""
 
+import json
+import os
 import re
+import shutil
 import subprocess
 import sys
 import uuid
@@ -23,18 +26,20 @@ from tests.pipelines.ray_data.chains import (
 ROOT = Path(__file__).parents[3]
 # The head has no CPUs, so all tasks run on other nodes than the driver.
 ON_TWO_NODES = """
-import runpy, sys
+import json, runpy, sys
 import ray
 from ray.cluster_utils import Cluster
 
-memory = {"object_store_memory": 200 << 20}
-cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0, **memory})
+options = {"object_store_memory": 200 << 20, "include_log_monitor": False}
+head = {"num_cpus": 0, "include_dashboard": False, **options}
+cluster = Cluster(initialize_head=True, head_node_args=head)
 try:
     for _ in range(2):
-        cluster.add_node(num_cpus=1, **memory)
+        cluster.add_node(num_cpus=1, **options)
     ray.init(cluster.address)
-    sys.argv = sys.argv[1:]
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    for arguments in json.loads(sys.argv[1]):
+        sys.argv = arguments
+        runpy.run_path(arguments[0], run_name="__main__")
 finally:
     ray.shutdown()
     cluster.shutdown()
@@ -49,31 +54,48 @@ def describe_truly(request):
     return status, body.replace(b"A scene", subject)
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def url():
     with chat_server(describe_truly) as url:
         yield url
 
 
-@pytest.fixture
-def run_example(s3_server, url):
-    """Return a function that runs an example, and returns its packs and its last line."""
-    bucket = f"s3://examples-{uuid.uuid4().hex}"
-    Storage(bucket).fs.mkdir(bucket)
+@pytest.fixture(scope="module")
+def inputs(photos, tmp_path_factory):
+    """A folder with the inputs of both examples."""
+    folder = tmp_path_factory.mktemp("examples")
+    write_photos(photos, folder / "photos", PHOTOS[:3])
+    write_clips(photos, folder / "clips")
+    return folder
 
-    def run(name, source):
-        arguments = [ROOT / "examples" / name, source, bucket, url, MODEL]
-        command = [sys.executable, "-c", ON_TWO_NODES, *map(str, arguments)]
-        process = subprocess.run(command, capture_output=True, text=True)
-        assert process.returncode == 0, process.stderr[-5000:]
-        [result] = re.findall(r"WrittenPacks\(.*", process.stdout)
-        return re.search(r"path='(.*?)'", result)[1], result
 
-    return run
+@pytest.fixture(scope="module")
+def results(inputs, s3_server, url, siglip2, sd_vae):
+    """The packs and the last line of each example. They share a cluster and its workers."""
+    sources = {"images": inputs / "photos", "videos": inputs / "clips.csv"}
+    scripts = []
+    for media, source in sources.items():
+        bucket = f"s3://examples-{uuid.uuid4().hex}"
+        Storage(bucket).fs.mkdir(bucket)
+        scripts.append([f"{ROOT}/examples/ray_data_{media}.py", str(source), bucket, url, MODEL])
+
+    command = [sys.executable, "-c", ON_TWO_NODES, json.dumps(scripts)]
+    # Ray would end all idle workers of a node but one, and each new one loads the models.
+    variables = os.environ | {"RAY_num_workers_soft_limit": "4"}
+    process = subprocess.run(command, capture_output=True, text=True, env=variables)
+    assert process.returncode == 0, process.stderr[-5000:]
+    lines = re.findall(r"WrittenPacks\(.*", process.stdout)
+    return {
+        media: (re.search(r"path='(.*?)'", line)[1], line)
+        for media, line in zip(sources, lines, strict=True)
+    }
 
 
 def table_of(paths, folder):
-    """Return a source of a recipe whose keys are these paths, as in the examples."""
+    """Copy files to a new folder, and return a source whose keys are their original paths."""
+    folder.mkdir()
+    for path in paths:
+        shutil.copy(path, folder)
     lines = [
         "id,path,caption",
         *(f"{path},{path.name},A face flies over a palace." for path in paths),
@@ -93,18 +115,15 @@ def test_the_readme_shows_the_example_for_images():
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("sd_vae")
 def test_the_example_for_images_gives_the_codes_of_a_recipe(
-    photos, siglip2, tmp_path, url, run_example
+    inputs, results, siglip2, tmp_path, url
 ):
-    folder = tmp_path / "photos"
-    write_photos(photos, folder, PHOTOS[:3])
-    packs, result = run_example("ray_data_images.py", folder)
+    packs, result = results["images"]
     assert "left_out={'probe/unknown_format': 1}" in result
 
     expected = run_recipe(
         tmp_path / "recipe",
-        table_of(sorted(folder.iterdir()), folder) | {"image_column": "path"},
+        table_of(sorted(inputs.glob("photos/*")), tmp_path / "data") | {"image_column": "path"},
         encoder={"model": siglip2},
         scores=[{"name": "scores", "operators": ["aesthetics", "topics"]}],
         decide={"rules": [{"name": "a", "keep": "aesthetic > 3.9"}], "balance": {"share": 0.9}},
@@ -117,18 +136,15 @@ def test_the_example_for_images_gives_the_codes_of_a_recipe(
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("sd_vae")
 def test_the_example_for_videos_gives_the_codes_of_a_recipe(
-    photos, siglip2, tmp_path, url, run_example
+    inputs, results, siglip2, tmp_path, url
 ):
-    folder = tmp_path / "clips"
-    write_clips(photos, folder)
-    packs, result = run_example("ray_data_videos.py", tmp_path / "clips.csv")
+    packs, result = results["videos"]
     assert re.search(r"num_rows=2, left_out={'probe/\w+': 1}", result)
 
     expected = run_recipe(
         tmp_path / "recipe",
-        table_of(sorted(folder.glob("*.mp4")), folder) | {"video_column": "path"},
+        table_of(sorted(inputs.glob("clips/*.mp4")), tmp_path / "data") | {"video_column": "path"},
         media="video",
         encoder={"model": siglip2},
         scores=[{"name": "scores", "operators": ["clarity"]}],
