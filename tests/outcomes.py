@@ -13,10 +13,10 @@ def check_outcomes(storage: Storage) -> None:
     assert ("outcomes" in views) == ("results" in views)
     if "outcomes" not in views:
         return
-    with databases.borrow(storage) as con:
-        stored = con.sql(f"SELECT {COLUMNS}, no_tokens FROM ({views['outcomes']}) ORDER BY ALL")
-        joined = con.sql(f"SELECT {COLUMNS}, {NO_TOKENS} FROM ({views['results']}) ORDER BY ALL")
-        assert stored.fetchall() == joined.fetchall()
+    stored = f"SELECT {COLUMNS}, no_tokens FROM ({views['outcomes']}) ORDER BY ALL"
+    joined = f"SELECT {COLUMNS}, {NO_TOKENS} FROM ({views['results']}) ORDER BY ALL"
+    with databases.borrow(storage, threads=1) as con:
+        assert con.execute(stored).fetchall() == con.execute(joined).fetchall()
 
 
 def count_joins(storage: Storage) -> int:

@@ -44,6 +44,7 @@ from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
+from tests.pipelines.shortcuts import take_shortcuts
 
 HEURISTICS = default_scores()[0]
 EVIL = "<script>document.title = 'owned'</script>\"'><img src=x onerror=alert(1)>\n"
@@ -68,6 +69,13 @@ def stored_mixture(mixture: Mixture) -> PackTable:
 def this_process() -> Iterator[None]:
     """Computes in this process although the test has the Ray session."""
     with patch.object(session, "is_ray_open", return_value=False):
+        yield
+
+
+@pytest.fixture
+def shortcuts() -> Iterator[None]:
+    """Runs of this process skip work that cannot change a table, such as their summary."""
+    with take_shortcuts():
         yield
 
 

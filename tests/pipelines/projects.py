@@ -8,8 +8,9 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-import nextscale
+from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.pack.pack import pack_table
@@ -65,7 +66,7 @@ def command(*arguments, status=0):
 
 def select(sql, workspace="workspace"):
     """Return the sorted values of a query with one column, or else its sorted rows."""
-    with nextscale.connect(workspace) as con:
+    with catalog.connect(open_workspace(str(workspace)), query=sql) as con:
         rows = con.sql(sql).fetchall()
     return sorted(row[0] if len(row) == 1 else row for row in rows)
 

@@ -27,6 +27,7 @@ from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import PENDING, load_pending, select_samples
 from tests.outcomes import check_outcomes
 from tests.pipelines.projects import stored_pack_table
+from tests.pipelines.shortcuts import take_shortcuts
 
 STEPS = int(os.environ.get("NEXTSCALE_HISTORY_STEPS", "20"))
 SEEDS = range(1, 1 + int(os.environ.get("NEXTSCALE_HISTORIES", "1")))
@@ -218,6 +219,7 @@ def parts_of(storage):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.usefixtures("shortcuts")
 @pytest.mark.promise
 def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes):
     history = History(tmp_path / "texts", seed)
@@ -275,9 +277,9 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
         changes.left = None
         storage.remove(leases.FOLDER)  # Killed processes leave their leases behind.
         check_outcomes(storage)
-        # Finish the removal, if the kill has interrupted one.
-        remove(history.recipe(workspace))
-        check_outcomes(storage)
+        if load_pending(storage):  # The kill has interrupted a removal, which is now finished.
+            remove(history.recipe(workspace))
+            check_outcomes(storage)
         # Halfway and at the end, compare both datasets with ones that are built from scratch.
         if number in (STEPS // 2, STEPS - 1):
             for dataset in DATASETS:
@@ -348,7 +350,8 @@ def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, ch
     for folder in copies:
         resumed = Storage(str(folder))
         resumed.remove(leases.FOLDER)
-        with duckdb.connect() as con:  # All views must be readable before the run resumes.
+        # All views must be readable before the run resumes.
+        with duckdb.connect(config={"threads": 1}) as con:
             con.execute(
                 (folder / "catalog.sql").read_text().replace(str(workspace), str(folder), 1)
             )
@@ -357,5 +360,6 @@ def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, ch
             ).fetchall():
                 con.execute(f'SELECT * FROM "{view}"').fetchall()
         check_outcomes(resumed)
-        run(make_recipe(folder), *arguments)
+        with take_shortcuts():
+            run(make_recipe(folder), *arguments)
         assert parts_of(resumed) == expected

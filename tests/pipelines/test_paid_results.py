@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,19 +16,24 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-import nextscale
 from nextscale.infra.image import pixels
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import MERGED_FILES
 from nextscale.operators.image import probe
 from nextscale.operators.vlm import prompt, shown, stored_answers
 from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, StoredAnswers
 from nextscale.pipelines.checks import replaced_results
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import curate as update_tables
 from tests.answers import CountingServer, draw_png, read_answers, write_tar
 from tests.chat_server import answer_trial, chat_server
 from tests.pipelines.projects import HASHES, command, conversation, save_recipe, save_rows, select
 from tests.upgrades.write_workspace import write_clip
 
 RUBRIC = "quality (1 to 5): Is the image sharp?"
+
+pytestmark = pytest.mark.usefixtures("shortcuts")
 
 
 @pytest.fixture(autouse=True)
@@ -53,6 +59,12 @@ def curate(server, *options, status=0, name="crawl", captions=None, **sections):
     captions = server.captions(**captions or {})
     recipe = save_recipe(name, sources=sources, captions=captions, **sections)
     return command("curate", recipe, *options, status=status)
+
+
+def amount_to_confirm(output):
+    """Return the answers that a refused run would replace, such as "4" or "about 120"."""
+    [amount] = re.findall(r"((?:about )?\d+) answers.*--yes", output)
+    return amount
 
 
 def with_judge(server, **settings):
@@ -149,7 +161,7 @@ def test_another_question_is_counted_and_gets_a_new_answer(server, change, num_n
     else:
         sections |= change
     if num_new:
-        assert f"would pay again for {num_new} answers" in curate(server, status=2, **sections)
+        assert amount_to_confirm(curate(server, status=2, **sections)) == str(num_new)
         assert server.take_count() == 0
         curate(server, "--yes", **sections)
     curate(server, **sections)
@@ -166,7 +178,7 @@ def test_the_question_only_counts_the_topic_that_gets_its_own_prompt(server):
         styles = [{"name": "own", "prompt": "Name it.", "when": when}]
         return {"styles": [*styles, {"name": "rest", "prompt": "describe.txt"}]}
 
-    assert "pay again for 120 answers" in curate(server, captions=with_style("true"), status=2)
+    assert amount_to_confirm(curate(server, captions=with_style("true"), status=2)) == "120"
     curate(server, captions=with_style("(metadata->>'topic') = 'food'"))
     assert server.take_count() == 24
 
@@ -175,7 +187,7 @@ def test_a_large_change_is_estimated_from_a_sample(server, monkeypatch):
     write_tar("crawl/0.tar", range(120))
     curate(server)
     monkeypatch.setattr(replaced_results, "MAX_ROWS", 12)
-    assert "about 120 answers" in curate(server, captions={"model": "other"}, status=2)
+    assert amount_to_confirm(curate(server, captions={"model": "other"}, status=2)) == "about 120"
 
 
 @pytest.mark.usefixtures("asks_at_once")
@@ -199,9 +211,9 @@ def test_other_questions_of_another_dataset_and_growth_need_no_confirmation(serv
 
     # A copy owns the answers that it has found, although another table has paid for them.
     curate(server, name="copy")
-    assert "again for 6 answers" in curate(server, name="copy", captions={"seed": 1}, status=2)
+    assert amount_to_confirm(curate(server, name="copy", captions={"seed": 1}, status=2)) == "6"
     Path("crawl/0.tar").rename("crawl/moved.tar")
-    assert "again for 6 answers" in curate(server, name="copy", captions={"seed": 1}, status=2)
+    assert amount_to_confirm(curate(server, name="copy", captions={"seed": 1}, status=2)) == "6"
 
 
 @pytest.mark.usefixtures("asks_at_once")
@@ -213,7 +225,7 @@ def test_known_images_with_other_hints_are_growth_unless_the_earlier_ones_are_go
     curate(server, captions=hinted)
     shutil.rmtree("crawl")
     write_tar("crawl/2.tar", range(3), text="Leaf")
-    assert "again for 3 answers" in curate(server, captions=hinted, status=2)
+    assert amount_to_confirm(curate(server, captions=hinted, status=2)) == "3"
 
 
 def test_a_moved_image_draws_the_same_style(server):
@@ -238,11 +250,12 @@ def test_the_question_counts_verdicts_and_truncated_answers(server):
     server.finish_reason = "length"
     curate(server)
     server.finish_reason = "stop"
-    assert "again for 3 answers" in curate(server, captions={"max_tokens": 300}, status=2)
+    assert amount_to_confirm(curate(server, captions={"max_tokens": 300}, status=2)) == "3"
 
     curate(server, scores=with_judge(server))
     output = curate(server, scores=with_judge(server, model="other"), status=2)
-    assert "scores/crawl/judge would pay again for 3 answers" in output
+    assert amount_to_confirm(output) == "3"
+    assert re.search("scores/crawl/judge .*--yes", output)
 
 
 @pytest.mark.parametrize("is_prompt", [True, False])
@@ -279,8 +292,7 @@ def test_much_gpu_work_for_new_names_needs_confirmation(server, source_name):
     sources = [{"name": source_name, "kind": "webdataset", "path": "crawl"}]
     output = curate(server, sources=sources, status=2)
     count, hours = (8, "1:00:00") if source_name == "crawl" else (16, "2:00:00")
-    assert f"{count} samples of {source_name} only have new names" in output
-    assert f"{hours} hours of GPU time" in output
+    assert re.search(f" {count} samples .*{source_name} .* {hours} hours .*--yes", output)
     curate(server, "--yes", sources=sources)
 
 
@@ -338,7 +350,7 @@ def test_a_run_stops_again_until_its_server_gives_usable_answers(server):
     write_tar("crawl/0.tar", range(50))
     server.finish_reason = "length"
     for _ in range(2):
-        assert "answers in a row are unusable" in curate(server, status=2)
+        assert "`max_unusable: 1`" in curate(server, status=2)
     server.finish_reason = "stop"
     curate(server)
     assert select("SELECT DISTINCT len(checks), engine FROM captions") == [(0, "openai")]
@@ -393,7 +405,7 @@ def test_the_texts_of_clips_follow_their_video_but_not_another_span(server, monk
             "jsonl",
             media="video",
             scores=[{"name": "cheap", "operators": ["clarity"]}],
-            frames={"flow": {"method": "dis"}},
+            frames={"flow": {"method": "dis", "short_side": 128}},
             transitions={"operator": operator},
         )
         return command("curate", recipe, *options, status=status)
@@ -407,7 +419,7 @@ def test_the_texts_of_clips_follow_their_video_but_not_another_span(server, monk
     assert server.take_count() == 0
     curate_clips("moved.mp4", 0.3)
     assert server.take_count() > 1
-    assert "would pay again" in curate_clips("moved.mp4", 0.3, "documents.level=128", status=2)
+    assert amount_to_confirm(curate_clips("moved.mp4", 0.3, "documents.level=128", status=2))
 
 
 @pytest.mark.usefixtures("asks_at_once")
@@ -439,7 +451,7 @@ def test_generated_images_survive_outages_estimates_gc_and_takedowns_of_others(s
 
     generate([*captions, captions[1]], "--yes")  # A repeated prompt asks for another image.
     assert server.take_count() == 1
-    assert "again for 20 answers" in generate([*captions, captions[1]], model="other", status=2)
+    assert amount_to_confirm(generate([*captions, captions[1]], model="other", status=2)) == "20"
 
 
 def test_a_generated_image_whose_file_is_gone_is_generated_again(server):
@@ -509,7 +521,7 @@ def test_two_recipes_at_the_same_time_pay_once(server):
             with open(f"{name}.log", "w") as log:
                 arguments = [sys.executable, "-m", "nextscale", "curate", recipe]
                 runs.append(subprocess.Popen(arguments, stderr=log, stdout=log))
-        while not any("the same questions" in log.read_text() for log in Path().glob("*.log")):
+        while not any("same questions" in log.read_text() for log in Path().glob("*.log")):
             assert all(run.poll() is None for run in runs)
             time.sleep(0.05)
         has_met.set()
@@ -521,10 +533,30 @@ def test_two_recipes_at_the_same_time_pay_once(server):
 @pytest.mark.integration
 def test_a_workspace_on_s3_pays_once(server, s3):
     write_tar("crawl/0.tar", range(4))
-    curate(server, workspace=s3)
+    # The first run only writes the tables, because each request to the store is slow.
+    recipe = save_recipe("crawl", "webdataset", captions=server.captions(), workspace=s3)
+    update_tables(load_recipe(recipe))
     Path("crawl/0.tar").rename("crawl/1.tar")
     curate(server, workspace=s3)
     assert server.take_count() == 4
     command("forget", "crawl.yaml", "--where", "key LIKE '%3'", "--yes", "--verify")
-    with nextscale.connect(s3) as con:
-        assert con.sql("SELECT count(*) FROM captions").fetchall() == [(3,)]
+    assert select("SELECT count(*) FROM captions", s3) == [3]
+
+
+def test_an_answer_that_arrives_during_a_save_is_stored_by_the_next_save(tmp_path, monkeypatch):
+    answers = StoredAnswers(Storage(str(tmp_path)))
+    write_rows = answers.store.add
+
+    def receive(text):
+        answers.add(AnswerKey("text", "subject", f"question {text}"), Answer(text, 1, "stop"), "id")
+
+    def write_rows_while_receiving(rows):
+        receive("late")  # In a run, the thread of another request does this.
+        write_rows(rows)
+
+    receive("early")
+    with monkeypatch.context() as patch:
+        patch.setattr(answers.store, "add", write_rows_while_receiving)
+        answers.save()
+    answers.save()
+    assert sorted(row["text"] for row in read_answers(tmp_path)) == ["early", "late"]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.pipelines.shortcuts import take_shortcuts
 from tests.upgrades.earlier_workspace import unpack
 from tests.upgrades.stand_in import StandIn
 
@@ -11,6 +12,13 @@ def server(monkeypatch):
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     with StandIn().serving() as stand_in:
         yield stand_in
+
+
+@pytest.fixture
+def shortcuts():
+    """Runs skip work that cannot change a table, such as their summary."""
+    with take_shortcuts():
+        yield
 
 
 @pytest.fixture

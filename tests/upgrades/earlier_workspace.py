@@ -45,7 +45,8 @@ LABEL = "pretty"
 def unpack(folder: Path, server_url: str, format_number: int = 7) -> dict[str, Any]:
     """Unpack an archive, point its recipes to a server, and return its `FACTS`."""
     with tarfile.open(ARCHIVES / f"format-{format_number}.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+        # The archive is ours, and any other filter resolves each path several times.
+        archive.extractall(folder, filter="fully_trusted")
     for recipe in folder.glob("*.yaml"):
         recipe.write_text(re.sub(r"http://[\d.:]+/v1", server_url, recipe.read_text()))
     return json.loads((folder / FACTS).read_text())

@@ -10,7 +10,6 @@ import tarfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
@@ -24,7 +23,6 @@ from nextscale.infra.sql import catalog, databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines import run
 from nextscale.pipelines.decisions.duplicates import blocks
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.recipes.load import load_recipe
@@ -38,6 +36,7 @@ from tests.pipelines.histories import media, scanner
 from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, Settings, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
 from tests.pipelines.histories.questions import CLIP_MODEL, CLIP_PROMPT
+from tests.pipelines.shortcuts import take_shortcuts
 
 DATASET = "main"
 COPY = "copy"  # This dataset has the recipe of the main one, with another rule.
@@ -87,11 +86,9 @@ def small_limits() -> Iterator[None]:
         (session, "MIN_SECONDS", float("inf")),
         (session, "has_local_gpus", lambda: False),
         (databases, "machine_limits", lambda: ("1GB", 1)),
-        (run, "loss_lines", lambda recipe: [""]),
-        (text, "identity", cache(text.identity)),
         (os, "fsync", lambda descriptor: None),
     )
-    with ExitStack() as stack:
+    with take_shortcuts(), ExitStack() as stack:
         for owner, name, value in changes:
             stack.enter_context(patch.object(owner, name, value))
         yield
@@ -321,7 +318,8 @@ class Driver:
         recipe = {"media": item.media, "dataset": item.media, "sources": [source]}
         recipe |= {"documents": {"level": media.LEVEL}, "pack": _PACKING}
         if is_video:
-            recipe |= {"scores": [], "frames": {"min_frames": 1, "flow": {"method": "dis"}}}
+            flow = {"method": "dis", "short_side": 128}
+            recipe |= {"scores": [], "frames": {"min_frames": 1, "flow": flow}}
             texts = {"caption_prompt": CLIP_PROMPT, "caption_frames": 1, "between_frames": False}
             recipe["transitions"] = {"operator": self._ask(CLIP_MODEL, **texts)}
         self._write_recipe(item.media, _TOKENS | recipe)
@@ -371,14 +369,15 @@ class Driver:
     def read_results(self, dataset: str = DATASET) -> list[Sample]:
         duplicates = {"exact": "duplicates_exact", "near": f"duplicates_{self.near_kind}"}
         own = f"WHERE dataset = '{dataset}'"
-        queries = {kind: f"FROM {view} {own}" for kind, view in duplicates.items()}
-        queries["results"] = f"FROM results {own}"
-        queries["given"] = "SELECT sample_id, text FROM texts WHERE origin = 'given'"
+        # The queries contain the SQL of their views, because creating all views takes longer.
+        definitions = catalog.make_views(self.storage, "duplicates results texts held_out")
+        sql = {view.name: view.sql for view in definitions}
+        queries = {kind: f"FROM ({sql[view]}) {own}" for kind, view in duplicates.items()}
+        queries["results"] = f"FROM ({sql['results']}) {own}"
+        queries["given"] = f"SELECT sample_id, text FROM ({sql['texts']}) WHERE origin = 'given'"
         if load_record(self.storage, f"held_out/{dataset}"):
-            queries["held_out"] = f"FROM held_out {own}"
-        with databases.borrow(self.storage) as con:
-            for view in catalog.make_views(self.storage, " ".join(queries.values())):
-                con.execute(view.statement)
+            queries["held_out"] = f"FROM ({sql['held_out']}) {own}"
+        with databases.borrow(self.storage, threads=1) as con:
             views = {
                 name: con.sql(query).to_arrow_table().to_pylist() for name, query in queries.items()
             }

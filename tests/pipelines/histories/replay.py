@@ -63,10 +63,14 @@ def replay(history: History, folder: Path, counts: Counter | None = None) -> Non
     with small_limits(), chat_server(server.respond, hides_trials=False) as server_url:
         commands = Replay(Driver(folder, inputs, server_url), server)
         for number, (name, *arguments) in enumerate(history.operations, start=1):
+            num_answers = 0
             try:
-                getattr(inputs if hasattr(inputs, name) else commands, name)(*arguments)
-                num_answers = commands.check_payments()
-                check_outcomes(commands.driver.storage)
+                if hasattr(inputs, name):  # This writes no file, so there is nothing to check.
+                    getattr(inputs, name)(*arguments)
+                else:
+                    getattr(commands, name)(*arguments)
+                    num_answers = commands.check_payments()
+                    check_outcomes(commands.driver.storage)
             except Exception as error:
                 lines = "".join(f"    {line},\n" for line in history.operations[:number])
                 error.add_note(f"replay(History({history.layout!r}, [\n{lines}]), tmp_path)")
