@@ -103,9 +103,9 @@ def test_a_new_modality_only_needs_its_registration(
     assert "program" in recipe_schema()["$defs"]
 
     # Error messages name the new modality.
-    with pytest.raises(ConfigError, match="cannot contain media `program`: use folder or webd"):
+    with pytest.raises(ConfigError, match=r"`program`.* folder .*webdataset"):
         Source(name="s", kind="csv", path="code", media="program")
-    with pytest.raises(ConfigError, match="export needs a recipe of images, not of media `prog"):
+    with pytest.raises(ConfigError, match=r"export .* images.*`program`"):
         recipe.require_modality("export", "image")
 
 
@@ -132,9 +132,10 @@ def conditions_on_media(module: ast.AST) -> list[int]:
 
     An assertion is not a condition: it tells the type checker what was checked before.
     """
-    asserted = {node.test for node in ast.walk(module) if isinstance(node, ast.Assert)}
+    nodes = list(ast.walk(module))
+    asserted = {node.test for node in nodes if isinstance(node, ast.Assert)}
     lines = []
-    for node in ast.walk(module):
+    for node in nodes:
         match node:
             case ast.Compare() | ast.Match():
                 values = {n.value for n in ast.walk(node) if isinstance(n, ast.Constant)}

@@ -66,7 +66,8 @@ def make_recipe(root, workspace, **changes):
         "workspace": str(workspace),
         "sources": [{"name": "imgedit", "kind": "pairs", "format": "imgedit", "path": str(root)}],
         "decide": {"rules": [{"name": "unchanged", "keep": "changed_fraction > 0.001"}]},
-        "tokenize": {},
+        "documents": {"level": 128},
+        "tokenize": {"operator": {"level": 128}},
         "pack": {"packing": {"tokens_per_pack": 8192}},
     }
     return build_recipe(tree | changes)

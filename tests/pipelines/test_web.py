@@ -348,6 +348,8 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path:
         changes = {
             "scores": [{"name": "pages", "operators": operators}],
             "decide": {"rules": [{"name": "first", "keep": "table_row = 'pages.jsonl#0'"}]},
+            "documents": {"level": 64},
+            "tokenize": {"operator": {"level": 64}},
             "pack": {"outdated": outdated},
         }
         recipe = make_recipe(tmp_path, web, **changes)
@@ -363,6 +365,6 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path:
     # The short sides of the page's images have 400 and 427 pixels, so 410 removes one.
     assert count_images(150) == 2
     # By default, packing stops at the outdated document. With "remove", it is replaced.
-    with pytest.raises(ConfigError, match="1 packed documents were since rejected"):
+    with pytest.raises(ConfigError, match=r"\b1 packed .*pack\.outdated"):
         count_images(410)
     assert count_images(410, "remove") == 1
