@@ -1,10 +1,15 @@
-"""A phase that hashes ids, logs each computed row, and can pause or crash."""
+"""A phase that hashes ids, logs each computed row, and can pause or crash.
+
+Ray's workers import this module for its operators, so it must not import PyTorch.
+"""
 
 import hashlib
 import os
+import threading
 import time
 from collections import Counter
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -61,6 +66,31 @@ class Hash(Operator):
             file.write("".join(f"{os.getpid()} {id_}\n" for id_ in ids))
         values = [hashlib.sha256(id_.encode()).hexdigest() for id_ in ids]
         return batch.append_column("h", pa.array(values, pa.string()))
+
+
+@dataclass(frozen=True)
+class HashWithModel(Hash):
+    """Keeps a model that cannot be pickled, as sessions of ONNX Runtime."""
+
+    @cached_property
+    def model(self):
+        return threading.Lock()
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        with self.model:
+            return super().__call__(batch)
+
+
+@dataclass(frozen=True)
+class WaitForProgress(Hash):
+    """Only computes the second batch when the driver knows of the first."""
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        deadline = time.monotonic() + 180
+        while os.path.exists(self.log) and not os.path.exists(f"{self.log}.seen"):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        return super().__call__(batch)
 
 
 def make_phase(

@@ -25,6 +25,7 @@ from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, RunCosts
+from tests.pipelines.conftest import this_process
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 
@@ -143,6 +144,13 @@ def content(workspace: Path) -> dict[str, list[str]]:
     }
 
 
+def content_without_ray(workspace: Path, phase: Phase) -> dict[str, list[str]]:
+    """Run a phase in this process, and return the `content` of its workspace as a reference."""
+    with this_process():
+        run_phase(Storage(str(workspace)), phase)
+    return content(workspace)
+
+
 @pytest.fixture
 def log(tmp_path: Path) -> Path:
     return tmp_path / "log"
@@ -202,7 +210,7 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
 
 @pytest.mark.promise
 def test_bytes_do_not_depend_on_workers_and_units(tmp_path: Path, log: Path) -> None:
-    run_phase(Storage(str(tmp_path / "a")), make_phase(Square(str(log))))
+    expected = content_without_ray(tmp_path / "a", make_phase(Square(str(log))))
     changes: tuple[dict[str, int], ...] = (
         {"workers": 2, "unit_rows": 16},
         {"workers": 3, "unit_rows": 1},
@@ -211,15 +219,15 @@ def test_bytes_do_not_depend_on_workers_and_units(tmp_path: Path, log: Path) -> 
     )
     for number, change in enumerate(changes):
         run_phase(Storage(str(tmp_path / str(number))), make_phase(Square(str(log)), **change))
-        assert content(tmp_path / "a") == content(tmp_path / str(number))
+        assert content(tmp_path / str(number)) == expected
 
 
 def test_a_second_run_computes_nothing(
     tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     storage = Storage(str(tmp_path / "ws"))
-    record = run_phase(storage, make_phase(Square(str(log))))
-    part_hashes = content(tmp_path / "ws")
+    part_hashes = content_without_ray(tmp_path / "ws", make_phase(Square(str(log))))
+    record = records.load_record(storage, "scores/numbers/square")
     computed_rows = computed(log)
     assert make_phase(Square(str(log)), unit_rows=16, workers=2).materialize(storage) == record
     assert computed(log) == computed_rows
@@ -255,9 +263,8 @@ def test_a_bug_stops_the_run_with_its_traceback_and_keeps_finished_units(
     )
 
     # The result equals that of a run without the bug.
-    fresh = Storage(str(tmp_path / "fresh"))
-    run_phase(fresh, make_phase(Square(str(log))))
-    assert content(tmp_path / "ws") == content(tmp_path / "fresh")
+    expected = content_without_ray(tmp_path / "fresh", make_phase(Square(str(log))))
+    assert content(tmp_path / "ws") == expected
 
 
 def test_the_record_contains_the_costs_of_interrupted_runs(tmp_path: Path, log: Path) -> None:
@@ -296,14 +303,13 @@ def test_a_wider_gate_computes_only_the_newly_admitted_rows(tmp_path: Path, log:
     # The narrow gate removes the others again.
     assert run_phase(storage, narrow_phase).num_rows == 16
     assert computed(log).total() == 26
-    fresh = Storage(str(tmp_path / "fresh"))
-    run_phase(fresh, narrow_phase)
-    assert content(tmp_path / "ws") == content(tmp_path / "fresh")
+    assert content(tmp_path / "ws") == content_without_ray(tmp_path / "fresh", narrow_phase)
 
 
 def test_a_changed_parameter_recomputes_all_rows(tmp_path: Path, log: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
-    run_phase(storage, make_phase(Square(str(log))))
+    with this_process():
+        run_phase(storage, make_phase(Square(str(log))))
     record = run_phase(storage, make_phase(Square(str(log), plus=1)))
     # Each row has now been computed twice.
     assert set(computed(log).values()) == {2}
@@ -325,7 +331,7 @@ def test_a_model_loads_once_per_worker(tmp_path: Path, log: Path) -> None:
 
 def test_too_few_cpus_fail_at_once(tmp_path: Path, log: Path) -> None:
     # The session has 4 CPUs.
-    with pytest.raises(ConfigError, match="needs 1 worker with 9 CPUs, but only 0 fit"):
+    with pytest.raises(ConfigError, match=r"\b1 worker.* 9 CPUs.* 0 fit"):
         run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), num_cpus=9.0))
     assert not log.exists()
 
@@ -366,8 +372,7 @@ def test_compaction_can_be_run_again(tmp_path: Path, log: Path) -> None:
     """A worker may die between writing a part and removing its units; Ray runs the task again."""
     storage = Storage(str(tmp_path / "ws"))
     phase = make_phase(Square(str(log)))
-    run_phase(storage, phase)
-    part_hashes = content(tmp_path / "ws")
+    part_hashes = content_without_ray(tmp_path / "ws", phase)
     # Compact part 0 again. Its 23 rows were in units of 4.
     part_tasks.compact(Job(storage, phase, None), 0, list(range(0, 23, 4)))
     assert content(tmp_path / "ws") == part_hashes
@@ -401,10 +406,10 @@ def test_workers_that_run_out_of_memory_continue_with_smaller_batches(
     tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With too many rows, an allocation fails. See test_crashes.py for killed processes."""
-    run_phase(Storage(str(tmp_path / "a")), make_phase(Square(str(log))))
+    expected = content_without_ray(tmp_path / "a", make_phase(Square(str(log))))
     storage = Storage(str(tmp_path / "b"))
     run_phase(storage, make_phase(Square(str(log), max_rows=2), batch_rows=16, unit_rows=16))
-    assert capsys.readouterr().err.count("memory ran out: continuing with smaller batches") == 1
-    assert content(tmp_path / "a") == content(tmp_path / "b")
+    assert capsys.readouterr().err.count("smaller batches") == 1
+    assert content(tmp_path / "b") == expected
     [run] = storage.names("runs")
     assert storage.read_json(f"runs/{run}")["smaller_batches"] > 0

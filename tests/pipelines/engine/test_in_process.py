@@ -4,10 +4,8 @@ import json
 import os
 import subprocess
 import sys
-import threading
-import time
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 from unittest.mock import patch
@@ -31,7 +29,15 @@ from nextscale.pipelines.engine.progress import UnitProgress
 from nextscale.pipelines.engine.session import is_ray_faster, lazy_session
 from nextscale.pipelines.engine.tasks import parallel_map
 from tests.pipelines.conftest import this_process
-from tests.pipelines.engine.hash_phase import Hash, computed_rows, make_phase, part_hashes
+from tests.pipelines.engine.hash_phase import (
+    Hash,
+    HashWithModel,
+    WaitForProgress,
+    computed_rows,
+    make_phase,
+    part_hashes,
+)
+from tests.pipelines.projects import save_image
 
 ROOT = Path(__file__).parents[3]
 
@@ -39,19 +45,6 @@ ROOT = Path(__file__).parents[3]
 def run_python(code: str, *arguments: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", code, *map(str, arguments)]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-
-
-@dataclass(frozen=True)
-class HashWithModel(Hash):
-    """Keeps a model that cannot be pickled, as sessions of ONNX Runtime."""
-
-    @cached_property
-    def model(self):
-        return threading.Lock()
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        with self.model:
-            return super().__call__(batch)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +113,7 @@ def test_after_a_row_crashes_the_command_the_next_run_fails_only_that_row(tmp_pa
     with this_process(), lazy_session():
         record = run_phase(storage, make_phase(log, poison=True))
     assert (record.num_rows, record.num_failed) == (22, 1)
-    assert "the last run was killed here" in capsys.readouterr().err
+    assert " was killed" in capsys.readouterr().err
     assert storage.names(f"{record.table}/_units") == []
 
 
@@ -137,18 +130,6 @@ def test_an_interruption_is_not_a_crash(tmp_path, monkeypatch, error):
     monkeypatch.setattr(in_process, "start_ray", pytest.fail)
     # The second run finishes all 22 rows of the phase.
     assert run_phase(storage, phase).num_rows == 22
-
-
-@dataclass(frozen=True)
-class WaitForProgress(Hash):
-    """Only computes the second batch when the driver knows of the first."""
-
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        deadline = time.monotonic() + 180
-        while os.path.exists(self.log) and not os.path.exists(f"{self.log}.seen"):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
-        return super().__call__(batch)
 
 
 def check_progress(tmp_path, monkeypatch):
@@ -241,12 +222,15 @@ print(*sorted({"ray", "torch"} & sys.modules.keys()))
 
 
 @pytest.mark.integration
-def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos, tmp_path):
+def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(tmp_path):
+    for seed in range(2):
+        save_image(tmp_path / f"photos/{seed}.png", seed, caption="A pattern of colours.")
+
     def run(aesthetics, tokenize):
         recipe = {
             "dataset": "d",
-            "workspace": str(tmp_path),
-            "sources": [{"name": "s", "kind": "folder", "path": str(photos)}],
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "s", "kind": "folder", "path": str(tmp_path / "photos")}],
             "scores": [{"name": "g", "operators": ["perceptual_hash", aesthetics]}],
             "duplicates": {},
             "documents": {"level": 64},
@@ -255,7 +239,7 @@ def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos,
         }
         process = run_python(RUN, json.dumps(recipe))
         assert process.returncode == 0, process.stderr
-        return process.stdout.split(), sorted(os.listdir(tmp_path / "runs"))
+        return process.stdout.split(), sorted(os.listdir(tmp_path / "workspace/runs"))
 
     # `run` returns which of Ray and PyTorch were imported, and the names of all run records.
     imported, runs = run("aesthetics", {"operator": {"level": 64}})

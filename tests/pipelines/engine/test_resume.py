@@ -15,6 +15,7 @@ import pytest
 
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.execution import run_phase
+from tests.pipelines.conftest import this_process
 from tests.pipelines.engine.hash_phase import (
     computed_rows,
     make_phase,
@@ -51,7 +52,8 @@ def processes(log: Path) -> set[str]:
 def check_hashes(storage: Storage, tmp_path: Path) -> None:
     """Compare the table with that of an uninterrupted run, which has other units."""
     fresh = Storage(str(tmp_path / "fresh"))
-    run_phase(fresh, make_phase(tmp_path / "fresh.log", unit_rows=5))
+    with this_process():
+        run_phase(fresh, make_phase(tmp_path / "fresh.log", unit_rows=5))
     assert part_hashes(storage) == part_hashes(fresh)
 
 
@@ -72,8 +74,9 @@ def test_a_killed_actor_repeats_at_most_one_unit(tmp_path: Path, monkeypatch) ->
         pause_file.unlink()
 
     # Kill a worker once 5 rows have been computed. The phase cannot end before that.
+    # By default, each of the two GPUs gets a worker.
     with after(lambda: computed_rows(log).total() >= 5, kill):
-        run_phase(storage, make_phase(log, workers=2, num_gpus=1, pause_file=str(pause_file)))
+        run_phase(storage, make_phase(log, workers=None, num_gpus=1, pause_file=str(pause_file)))
     # The phase has 22 rows. Only the worker's current unit of 2 rows is repeated.
     assert computed_rows(log).total() <= 22 + 2
     assert len(processes(log)) >= 2

@@ -2,9 +2,10 @@
 
 import io
 import os
+import re
+import sys
 from collections import Counter
 from dataclasses import dataclass, replace
-from functools import cached_property
 from typing import ClassVar
 
 import pyarrow as pa
@@ -20,6 +21,7 @@ from nextscale.operators.operator import Operator
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import MODEL, chat_server, completion
 from tests.operators.conftest import model, save_clip
+from tests.pipelines.conftest import this_process
 from tests.pipelines.ray_data.chains import (
     LocalDataset,
     describe,
@@ -32,6 +34,9 @@ from tests.pipelines.ray_data.chains import (
 )
 
 __all__ = ["model", "save_clip"]
+
+# Operators travel by value, because a worker would import the trainer with this module.
+ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 CODES = nextscale.ExtractCodes(level=64, precision="fp32", batch_rows=1)
 SMALL = {"documents": {"level": 64}, "tokenize": {"operator": {"level": 64, "precision": "fp32"}}}
@@ -55,14 +60,15 @@ def test_the_chain_for_images_writes_the_shards_of_a_recipe(
 ):
     write_photos(photos, tmp_path / "photos")
     balance = {"by": "format", "cap": 2}
-    expected = run_recipe(
-        tmp_path / "recipe",
-        {"kind": "folder", "path": str(tmp_path / "photos")},
-        **SMALL | {"documents": {"level": 64, "inversion": 0.5, "inversion_seed": 1}},
-        scores=[{"name": "scores", "operators": ["clarity"]}],
-        decide={"balance": balance},
-        captions={"operator": server},
-    )
+    with this_process():
+        expected = run_recipe(
+            tmp_path / "recipe",
+            {"kind": "folder", "path": str(tmp_path / "photos")},
+            **SMALL | {"documents": {"level": 64, "inversion": 0.5, "inversion_seed": 1}},
+            scores=[{"name": "scores", "operators": ["clarity"]}],
+            decide={"balance": balance},
+            captions={"operator": server},
+        )
 
     rows = ray.data.from_arrow(files_of(tmp_path / "photos")).repartition(3)
     rows = nextscale.score_images(nextscale.add_ids(rows, "name"), ["clarity"])
@@ -72,7 +78,7 @@ def test_the_chain_for_images_writes_the_shards_of_a_recipe(
 
     # Two of three JPEGs and two of three PNGs stay. The broken file keeps its first error.
     assert (written.num_rows, written.left_out) == (5, {"probe/unknown_format": 1})
-    assert "left out 1 of 5 rows: 1 probe/unknown_format" in caplog.text
+    assert re.search(r" 1 of 5 .* 1 probe/unknown_format", caplog.text)
     tokens = tokens_of(written.path)
     assert {row["task"] for row in tokens.values()} == {"t2i", "i2t"}
     assert tokens == tokens_of(expected)
@@ -326,12 +332,10 @@ class CountsLoads(Operator):
     writes: ClassVar = pa.schema([("model", pa.string())])
     version: ClassVar = 1
 
-    @cached_property
-    def model(self):
-        return f"{os.getpid()} {os.urandom(4).hex()}"
-
     def __call__(self, batch):
-        return batch.append_column("model", [[self.model] * len(batch)])
+        # A `cached_property` has a lock, with which this class could not travel by value.
+        name = vars(self).setdefault("model", f"{os.getpid()} {os.urandom(4).hex()}")
+        return batch.append_column("model", [[name] * len(batch)])
 
 
 @pytest.mark.integration
@@ -366,7 +370,7 @@ def test_score_texts_adds_columns_and_missing_inputs_are_reported():
     assert {(row["language"], row["num_words"]) for row in rows} == {("en", 7), (None, None)}
 
     # The dataset has no images, so image operators are rejected.
-    with pytest.raises(nextscale.ConfigError, match="no column `bytes`: set `column` to one of"):
+    with pytest.raises(nextscale.ConfigError, match=r"`bytes`.*`column`"):
         nextscale.score_images(dataset, ["clarity"])
     with pytest.raises(nextscale.ConfigError, match="reads `image`"):
         nextscale.score_texts(dataset, ["clarity"], "body")

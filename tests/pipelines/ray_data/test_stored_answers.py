@@ -1,5 +1,6 @@
 """The stages on a Ray dataset share the stored answers of a workspace."""
 
+import re
 from pathlib import Path
 
 import pyarrow as pa
@@ -8,6 +9,7 @@ import ray
 
 import nextscale
 from nextscale.infra.errors import ServerUnavailableError
+from nextscale.operators.vlm.client import HOW_TO_CONTINUE
 from nextscale.pipelines.ray_data.steps import worker_errors
 from tests.answers import CountingServer, draw_png, read_answers, write_tar
 from tests.pipelines.projects import command, save_recipe
@@ -36,7 +38,7 @@ def test_an_interrupted_script_continues(server):
             return dataset.take_all()
 
     server.max_answers = 12
-    with pytest.raises(ServerUnavailableError, match="again to continue"):
+    with pytest.raises(ServerUnavailableError, match=re.escape(HOW_TO_CONTINUE)):
         run()
     server.max_answers = None
     assert len({row["text"] for row in run()}) == 16

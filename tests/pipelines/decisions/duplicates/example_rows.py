@@ -47,6 +47,11 @@ def link_rows(search, keys, **columns):
     return linked_sets
 
 
+def same_image(thumbnail, others):
+    """Return the distance 0 for thumbnails whose first word, the name of their image, is equal."""
+    return np.array([thumbnail.split()[0] != other.split()[0] for other in others], np.float32)
+
+
 def to_pair_set(pairs):
     return {(a, b) for a, b in np.sort(pairs, axis=0).T.tolist() if a != b}
 

@@ -19,7 +19,7 @@ from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, Cropp
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
 from nextscale.pipelines.decisions.duplicates.find import Perceptual
 from nextscale.pipelines.decisions.duplicates.signatures import NearText
-from nextscale.pipelines.engine import exchange
+from nextscale.pipelines.engine import dataflow, exchange
 from nextscale.pipelines.engine.dataflow import Loop, RayData
 from tests.pipelines.conftest import this_process
 from tests.pipelines.decisions.duplicates.example_rows import (
@@ -28,6 +28,7 @@ from tests.pipelines.decisions.duplicates.example_rows import (
     make_phase,
     make_rows,
     read_groups,
+    same_image,
     write_tables,
 )
 
@@ -70,11 +71,6 @@ def use_small_tasks(patch):
     patch.setattr(blocks, "BLOCK_ROWS", 6)
     patch.setattr(blocks, "GROUP_ROWS", 8)
     patch.setattr(update, "LINKS_PER_GROUP", 10)
-
-
-def same_image(thumbnail, others):
-    """Return the distance 0 for the thumbnails of `copies_of` that have the same image."""
-    return np.array([thumbnail.split()[0] != other.split()[0] for other in others], np.float32)
 
 
 @pytest.fixture
@@ -422,6 +418,7 @@ def test_ray_data_writes_the_same_files_as_a_loop(tmp_path, ray_session, monkeyp
     assert expected.metadata["copies"] == 20
 
     monkeypatch.setattr(update, "MAX_LOOP_BYTES", 0)
+    monkeypatch.setattr(dataflow, "PARTITIONS_PER_CPU", 1)  # Each shuffle has four partitions.
     monkeypatch.setattr(EmbeddingSearch, "row_bytes", 1 << 20)
     monkeypatch.setattr(RayData, "shuffle_bytes", 30 << 20)  # The embeddings go through files.
     storage = Storage(str(tmp_path / "workers"))
