@@ -314,7 +314,7 @@ def test_decisions_do_not_depend_on_the_size_of_parts(tmp_path: Path, balance: B
     config = Decide(rules=rules, balance=balance)
     # The last argument is the number of rows per part.
     single_part_decisions = decided(tmp_path / "one", rows, config, 1000)
-    assert single_part_decisions == decided(tmp_path / "many", rows, config, 4)
+    assert single_part_decisions == decided(tmp_path / "many", rows, config, 8)
     assert {row["status"] for row in single_part_decisions} == {"kept", "rejected", "failed"}
 
 
@@ -388,6 +388,31 @@ def test_a_second_run_is_up_to_date_and_a_killed_run_resumes_to_the_same_files(
     storage.remove(next(path for path in files if "-00002-" in path))
     assert decided(tmp_path, rows, config, 7) == decisions
     assert {path: storage.read(path) for path, *_ in storage.find("decisions")} == files
+
+
+def test_new_topic_quotas_also_apply_to_unchanged_parts(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    rows = make_rows(1, 40, "a")
+    config = Decide(balance=Balance(by="topic", cap=3))
+
+    def decide_first_part(num_rows: int) -> list[Row]:
+        tables = []
+        for table in store(storage, rows[:num_rows], "a", 20):
+            # With a version of its own, a part stays unchanged when its table grows.
+            parts = tuple(dataclasses.replace(part, version="v") for part in table.parts)
+            tables.append(dataclasses.replace(table, parts=parts))
+        samples, *groups = tables
+        places = dataset_parts((Source(name="a", kind="folder", path="x"),), (samples,))
+        scored = tuple(ScoredPart(place, tuple(groups)) for place in places)
+        record = decide(storage, Decision("d", scored, config))
+        return storage.read_table(record.path(0)).to_pylist()
+
+    # The dataset grows from one part to two, whose rows compete for the same quotas.
+    earlier_decisions = decide_first_part(20)
+    decisions = decide_first_part(40)
+    assert decisions != earlier_decisions
+    ids = {row["sample_id"] for row in rows[:20]}
+    assert decisions == [row for row in expected(rows, config) if row["sample_id"] in ids]
 
 
 def test_held_cut_offs_do_not_reverse_earlier_decisions(tmp_path: Path) -> None:
@@ -512,12 +537,10 @@ def test_small_sources_share_connections(
     connect = Mock(wraps=databases.borrow)
     monkeypatch.setattr(databases, "borrow", connect)
 
-    in_tasks = decided(tmp_path / "tasks", rows, config, per_part=4)
+    in_tasks = decided(tmp_path, rows, config, per_part=4)
     # The driver has one connection. Both cut-offs, the fingerprints and the decisions need a pass.
     assert connect.call_count == 1 + 4 * num_tasks
-
-    monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", 100)
-    assert in_tasks == decided(tmp_path / "driver", rows, config, per_part=4)
+    assert in_tasks == expected([row for part in rows.values() for row in part], config)
 
 
 def test_a_cut_off_of_zero_differs_from_none():

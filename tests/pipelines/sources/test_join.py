@@ -4,6 +4,7 @@ import hashlib
 import io
 import json
 import random
+import re
 import time
 from pathlib import Path
 from unittest.mock import patch
@@ -92,6 +93,7 @@ def test_a_folder_of_tables_is_joined_like_a_dictionary(put, workspace, monkeypa
 def test_ray_data_gives_the_same_bytes(ray_session, tmp_path, monkeypatch):
     check_against_a_dictionary(str(tmp_path / "data"), tmp_path / "loop", monkeypatch)
     monkeypatch.setattr(joined_tables, "MAX_LOOP_BYTES", 0)
+    monkeypatch.setattr(dataflow, "PARTITIONS_PER_CPU", 1)  # Each shuffle has four partitions.
     monkeypatch.delattr(dataflow, "Loop")
     check_against_a_dictionary(str(tmp_path / "data"), tmp_path / "ray", monkeypatch)
     parts = [sorted((tmp_path / name).glob("samples/s/_parts/*.pq")) for name in ("loop", "ray")]
@@ -172,6 +174,14 @@ def test_an_edit_does_not_get_the_instruction_that_has_produced_its_input(put, w
     samples = joined(root, workspace, {"path": "t.csv"}, kind="pairs", columns=columns)
     by_output = {row["files"][-1]["uri"]: row["caption"] for row in samples.values()}
     assert by_output == {"1.jpg": "Add a hat.", "2.jpg": None}
+
+
+def test_the_matched_samples_are_counted(tmp_path, workspace, caplog):
+    for name in "ab":
+        (tmp_path / f"{name}.jpg").write_text(name)
+    save_rows(tmp_path / "t.jsonl", [{"file_name": "a.jpg"}])
+    joined(str(tmp_path), workspace, {"path": "t.jsonl"})
+    assert "1 of 2 samples have a row in t.jsonl" in caplog.text
 
 
 def test_each_tar_only_gets_the_rows_of_its_own_table(put, workspace):
@@ -262,7 +272,7 @@ def test_a_pool_in_the_layout_of_datacomp_grows_and_forgets(tmp_path, monkeypatc
     assert select(TEXTS) == [f"Pattern number {n}." for n in (1, 2, 3)]
 
     output = command("curate", write_pool(6))
-    assert "5 of 6 samples have a row in ../subset.npy" in output
+    assert re.search(r" 5 of 6 .* \.\./subset\.npy", output)
     assert select(TEXTS) == [f"Pattern number {n}." for n in (1, 2, 3, 4)]
     assert select("SELECT count(*) FROM results WHERE status = 'failed'") == [0]
     # The sample outside of the subset is an ordinary row with all fields, but was never read.
@@ -271,7 +281,7 @@ def test_a_pool_in_the_layout_of_datacomp_grows_and_forgets(tmp_path, monkeypatc
     left_out = "SELECT status, caption, width FROM results WHERE reason = 'not_in_subset'"
     assert select(left_out) == [("rejected", "Pattern number 5.", None)]
     assert "failed" not in output
-    assert "have a row" not in command("curate", recipe)
+    assert "subset.npy" not in command("curate", recipe)
 
     command("forget", recipe, "--where", "caption = 'Pattern number 2.'")
     command("curate", recipe)
@@ -438,7 +448,7 @@ def test_a_forgotten_caption_does_not_move_to_a_namesake():
     recipe = save_joined({"path": "../t.jsonl", "caption_column": "new"})
     command("curate", recipe)
     command("forget", recipe, "--where", "caption LIKE '%house 12%'", "--verify")
-    assert "0 of 4 samples have a row" in command("curate", recipe)
+    assert re.search(r" 0 of 4 .*t\.jsonl", command("curate", recipe))
     assert select(TEXTS) == ["A garden.", "The pattern b.", "The pattern c."]
 
 
@@ -467,7 +477,7 @@ def test_adding_and_removing_a_join_reads_no_file_again_and_moves_no_id(tmp_path
     rows = []
     ids = set()
     for number, joins in enumerate(([], [], [{"path": "../t.jsonl"}], [])):
-        recipe = save_recipe("crawl", "jsonl", {"annotations": joins})
+        recipe = save_recipe("crawl", "jsonl", {"annotations": joins}, scores=[])
         if number:
             with patch.object(index, "index_files", side_effect=AssertionError("read again")):
                 command("curate", recipe)
@@ -485,7 +495,8 @@ def test_a_table_of_licences_computes_no_video_again(tmp_path, monkeypatch, shot
     Path("clips/0.mp4").write_bytes(create_video(2))
     Path("clips/0.txt").write_text("A pattern of grey cells.")
     save_rows("t.jsonl", [{"file_name": "0.mp4", "licence": "CC0"}])
-    sections = {"media": "video", "scores": [{"name": "motion", "operators": ["motion"]}]}
+    motion = {"use": "motion", "flow": {"method": "dis"}}
+    sections = {"media": "video", "scores": [{"name": "motion", "operators": [motion]}]}
     sections["clips"] = {"shots": shots}
     sections["frames"] = {"min_frames": 1, "flow": {"method": "dis"}}
     command("curate", save_recipe("clips", **sections))

@@ -1,6 +1,7 @@
 """Strong crops and coordinates, from sources to the last lines of a run and the report."""
 
 import json
+import re
 from dataclasses import replace
 from hashlib import md5
 from pathlib import Path
@@ -42,7 +43,7 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
     assert dict(funnel(recipe.storage, "d"))["not packed documents:too_elongated"] == 1
 
     # The summary of the run and the report's section both show the cropped image.
-    assert "1 of 3 documents of d lack more than 10% of an image" in loss_lines(recipe)[2]
+    assert re.match(r"1 of 3 .* 10% .*max_cropped=0\.1$", loss_lines(recipe)[2])
     section = Path(write_report(recipe)).read_text().partition('id="crops"')[2]
     assert "1 of 3 documents" in section
     assert "5.png" in section.partition("What the model sees")[2]
@@ -56,7 +57,7 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
 
     # With a limit of 10%, no strongly cropped document remains.
     recipe, _ = curate(tmp_path, {"kind": "folder"}, scores=[], documents={"max_cropped": 0.1})
-    assert "lack more than" not in "".join(loss_lines(recipe))
+    assert " 10% " not in "".join(loss_lines(recipe))
 
 
 @pytest.mark.parametrize("media", ["conversation", "pair", "image"])

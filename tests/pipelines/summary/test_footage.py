@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -106,7 +107,7 @@ def test_plain_duckdb_lists_every_span(recipe: Recipe) -> None:
     ]
 
 
-def test_the_summary_and_the_report_show_seconds(recipe: Recipe) -> None:
+def test_the_summary_shows_seconds(recipe: Recipe) -> None:
     # The shots of `videos` last 3 s (kept), 5 s (too long), and twice 1 s (too short).
     assert loss_lines(recipe)[0].splitlines()[1:] == [
         "  kept 3.0 s (30.0%) of 10.0 s of video",
@@ -115,6 +116,8 @@ def test_the_summary_and_the_report_show_seconds(recipe: Recipe) -> None:
         "  failed videos of unknown length: 1",
     ]
 
+
+def test_the_report_and_the_statistics_show_seconds(recipe: Recipe) -> None:
     # The report (without its HTML tags) and the statistics show the same table.
     page = re.sub(r"<[^>]*>", " ", Path(write_report(recipe)).read_text())
     expected = "rejected long 5.0 s 50.0% rejected shots:short 2.0 s 20.0% kept 3.0 s 30.0%"
@@ -179,9 +182,10 @@ def test_only_the_spans_of_a_table_are_counted(videos: Path, tmp_path: Path, sho
 
 @pytest.mark.integration
 def test_datasets_of_one_source_count_their_own_seconds_also_after_a_takedown(
-    videos: Path, tmp_path: Path
+    videos: Path, recipe: Recipe, tmp_path: Path
 ) -> None:
-    cut_recipe = curate_videos(tmp_path, videos)
+    shutil.copytree(recipe.workspace, tmp_path, symlinks=True, dirs_exist_ok=True)
+    cut_recipe = replace(recipe, workspace=str(tmp_path))
     uncut_recipe = curate_videos(tmp_path, videos, dataset="whole", clips={"shots": None})
     # The videos last 9 s and 1 s. The first has shots of 3 s, 1 s and 5 s.
     assert seconds_of(uncut_recipe) == {"seen": 10, "rejected long": 9, "kept": 1}

@@ -128,11 +128,11 @@ def test_the_frame_tables_of_a_dataset_are_sorted_by_level(
 
 @pytest.mark.integration
 def test_missing_scores_are_a_separate_step(
-    recipe: Recipe, curate_here: Callable[[Recipe], None]
+    curated: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
     # The rule has no value for tiny.png, which is 64 pixels wide.
     rule = Rule(name="far", keep="nullif(width, 64) >= 1")
-    recipe = replace(recipe, decide=Decide(rules=(rule,)))
+    recipe = replace(curated, decide=Decide(rules=(rule,)))
     curate_here(recipe)
     steps = funnel(recipe.storage, recipe.dataset)
     assert ("rejected far", 0) in steps
@@ -170,9 +170,9 @@ def test_topics_are_counted_before_and_after_balancing(curated: Recipe) -> None:
 
 @pytest.mark.integration
 def test_topics_need_balancing_or_a_score(
-    recipe: Recipe, curate_here: Callable[[Recipe], None]
+    curated: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
-    recipe = replace(recipe, decide=Decide())
+    recipe = replace(curated, decide=Decide())
     curate_here(recipe)
     snapshot = decided(recipe.storage, recipe.dataset, recipe.sources)
     assert topics(catalog.connect(recipe.storage), snapshot) == []
@@ -192,10 +192,10 @@ class CountFaces(Operator):
 
 @pytest.mark.integration
 def test_the_printed_statistics_show_scores_columns_and_topics(
-    recipe: Recipe, curate_here: Callable[[Recipe], None]
+    curated: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
     custom = ScoreGroup(name="mine", operators=(CountFaces(),))
-    recipe = replace(recipe, scores=(*recipe.scores, custom))
+    recipe = replace(curated, scores=(*curated.scores, custom))
     curate_here(recipe)
     lines = [" ".join(line.split()) for line in stats_lines(recipe)]
     assert STALE not in lines

@@ -62,6 +62,11 @@ def recipe_in(folder: Path):
     )
 
 
+def lower_limits(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(counts, "MAX_EXACT_ROWS", 500)
+    patch.setattr(subset, "SUBSET_ROWS", 200)
+
+
 @pytest.fixture(scope="module")
 def first_run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("large")
@@ -70,18 +75,19 @@ def first_run(tmp_path_factory):
             write_texts(folder / name / f"{number}.jsonl", size)
     recipe = recipe_in(folder)
     curate(recipe)
-    return folder, funnel(recipe.storage, "d")
+    exact_funnel = funnel(recipe.storage, "d")
+    with pytest.MonkeyPatch.context() as patch:
+        lower_limits(patch)
+        save_summary(recipe.storage, "d")
+    return folder, exact_funnel
 
 
 @pytest.fixture
 def large(first_run, tmp_path, monkeypatch):
     """A dataset of 1,000 texts, whose subset has about 200."""
-    monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 500)
-    monkeypatch.setattr(subset, "SUBSET_ROWS", 200)
+    lower_limits(monkeypatch)
     shutil.copytree(first_run[0], tmp_path, symlinks=True, dirs_exist_ok=True)
-    recipe = recipe_in(tmp_path)
-    save_summary(recipe.storage, "d")
-    return recipe
+    return recipe_in(tmp_path)
 
 
 def results(storage: Storage) -> list[tuple]:
@@ -166,8 +172,9 @@ def test_the_option_exact_reads_all_rows_instead_of_the_subset(large, first_run)
 @pytest.mark.parametrize(
     "balance", [Balance(by="source", cap=3), Balance(by="source", target={"b": 0.5}, total=50)]
 )
-def test_what_if_applies_caps_to_the_whole_dataset(large, balance):
-    recipe = replace(large, decide=replace(large.decide, balance=balance))
+def test_what_if_applies_caps_to_the_whole_dataset(large, first_run, balance):
+    sources = recipe_in(first_run[0]).sources  # Their copies would be indexed again.
+    recipe = replace(large, sources=sources, decide=replace(large.decide, balance=balance))
     curate(recipe)
     # The what-if "early:" leaves out the rule `early`.
     exact, estimated = (dataset_stats(recipe, ["early:"], exact) for exact in (True, False))
@@ -178,8 +185,6 @@ def test_what_if_applies_caps_to_the_whole_dataset(large, balance):
 
 
 def test_a_grown_dataset_counts_only_new_parts_and_gets_exact_totals(large, tmp_path, monkeypatch):
-    run(large)  # The fixture has copied the sources to another folder.
-
     # The dataset grows, and keeps only the rule `early`, which decides each row separately.
     write_texts(tmp_path / "b" / "1.jsonl", 300)
     old_subsets = stored_subsets(large.storage)
