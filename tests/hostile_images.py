@@ -113,7 +113,8 @@ def _odd_images(made: Corpus, cat: Image.Image, flower: Image.Image) -> None:
     made.add("shapes/1x65500.jpg", encode(flower.resize((1, 65_500)), "JPEG"), OK)
     frames = [cat.rotate(angle) for angle in range(0, 90, 10)]
     for format_, suffix in (("GIF", "gif"), ("WEBP", "webp"), ("PNG", "png"), ("AVIF", "avif")):
-        data = encode(cat, format_, save_all=True, append_images=frames, duration=40)
+        # Only AVIF has the option `speed`, and it needs seconds with the default.
+        data = encode(cat, format_, save_all=True, append_images=frames, duration=40, speed=10)
         made.add(f"animated/nine.{suffix}", data, OK)
     made.add("modes/pages.tif", encode(cat, "TIFF", save_all=True, append_images=frames), OK)
     for mode in ("1", "L", "LA", "P", "RGBA", "I;16"):

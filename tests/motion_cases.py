@@ -272,22 +272,43 @@ def _film(scene: _Scene, time_s: float, size: tuple[int, int]) -> NDArray[np.flo
     height, width = size
     total = np.zeros((height, width, 3), np.float32)
     moments = time_s + EXPOSURE_S * np.array([-0.5, 0.0, 0.5])
+    last_view = None
     for moment in moments:
         to_view = np.linalg.inv(scene.camera(moment)) @ _halved()
-        drawn = _drawn(scene.photo, scene.to_photo @ to_view, size)
+        if last_view is None or not np.array_equal(to_view, last_view):  # The camera has moved.
+            background = _drawn(scene.photo, scene.to_photo @ to_view, size)
+            last_view = to_view
+        drawn = background
         for thing in scene.objects:
-            x, y = thing.place(moment)
-            in_view = _shift(thing.texture.shape[1] / 2, thing.texture.shape[0] / 2)
-            cut_out = _drawn(thing.texture, in_view @ _shift(-x, -y) @ to_view, size)
-            rows, columns = np.mgrid[0 : 2 * height, 0 : 2 * width].astype(np.float32)
-            seen = to_view.astype(np.float32)
-            u = seen[0, 0] * columns + seen[0, 1] * rows + seen[0, 2]
-            v = seen[1, 0] * columns + seen[1, 1] * rows + seen[1, 2]
-            radius = np.hypot((u - x) / thing.axes[0], (v - y) / thing.axes[1])
-            soft = np.clip((1 - radius) * min(thing.axes) / 1.5 + 0.5, 0, 1)[..., None]
-            drawn = soft * cut_out + (1 - soft) * drawn
+            drawn = _with_object(drawn, thing, moment, to_view, size)
         total += cv2.resize(drawn, (width, height), interpolation=cv2.INTER_AREA)
     return np.asarray(total / len(moments), np.float32)
+
+
+def _with_object(
+    background: NDArray[np.float32],
+    thing: _Object,
+    time_s: float,
+    to_view: Matrix,
+    size: tuple[int, int],
+) -> NDArray[np.float32]:
+    """Return a copy of a frame at twice the size, with an object in front of it."""
+    x, y = thing.place(time_s)
+    in_view = _shift(thing.texture.shape[1] / 2, thing.texture.shape[0] / 2)
+    cut_out = _drawn(thing.texture, in_view @ _shift(-x, -y) @ to_view, size)
+    rows = np.arange(2 * size[0], dtype=np.float32)[:, None]
+    columns = np.arange(2 * size[1], dtype=np.float32)
+    seen = to_view.astype(np.float32)
+    u = seen[0, 0] * columns + seen[0, 1] * rows + seen[0, 2]
+    v = seen[1, 0] * columns + seen[1, 1] * rows + seen[1, 2]
+    radius = np.hypot((u - x) / thing.axes[0], (v - y) / thing.axes[1])
+    opacity = np.clip((1 - radius) * min(thing.axes) / 1.5 + 0.5, 0, 1)
+
+    covered = np.nonzero(opacity)
+    soft = opacity[covered][:, None]
+    drawn = background.copy()
+    drawn[covered] = soft * cut_out[covered] + (1 - soft) * background[covered]
+    return drawn
 
 
 def _mixed(
@@ -307,7 +328,7 @@ def _drawn(photo: Image3, to_photo: Matrix, size: tuple[int, int]) -> NDArray[np
         flags=cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP,
         borderMode=cv2.BORDER_REFLECT_101,
     )
-    return np.asarray(_LINEAR[drawn], np.float32)
+    return np.asarray(cv2.LUT(drawn, _LINEAR), np.float32)
 
 
 def _developed(

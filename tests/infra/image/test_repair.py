@@ -118,7 +118,7 @@ def test_a_truncated_webp_is_repaired_only_if_few_bytes_are_missing(
 def test_a_large_jpeg_without_its_lower_part_fails_even_when_downscaled(
     coffee: Image.Image, options: Any
 ) -> None:
-    data = encode(coffee.resize((2400, 1600)), "JPEG", quality=95, **options)
+    data = encode(coffee.resize((1560, 1040)), "JPEG", quality=95, **options)
     # A loss of only 100 bytes is repaired. The second argument downscales to 512 pixels.
     assert decode(data[:-100], 512).repaired == ("truncated",)
     for share in (0.01, 0.1, 0.5, 0.9):

@@ -3,12 +3,13 @@
 from collections.abc import Callable
 from fractions import Fraction
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import av
 import cv2
 import numpy as np
 import pytest
+from av.video.reformatter import VideoReformatter
 
 from nextscale.infra.video.cut import cut_clip
 from nextscale.infra.video.decode import read_frames
@@ -21,11 +22,23 @@ SIZE = 160, 96
 RATE = Fraction(25)
 
 
-def cut(path: Path, start_s: float | None = None, end_s: float | None = None) -> Path:
+class Cut(NamedTuple):
+    """A file that `cut_clip` has written, and its RGB frames."""
+
+    path: Path
+    frames: list[np.ndarray]
+
+    @property
+    def numbers(self) -> list[int]:
+        return [number_of(frame) for frame in self.frames]
+
+
+def cut(path: Path, start_s: float | None = None, end_s: float | None = None) -> Cut:
     target = path.with_name("result.mp4")
     size = cut_clip(VideoFile(str(path.parent), path.name), str(target), start_s, end_s)
-    assert read(target)[0].shape[1::-1] == size
-    return target
+    frames = read(target)
+    assert frames[0].shape[1::-1] == size
+    return Cut(target, frames)
 
 
 def read(path: Path) -> list[np.ndarray]:
@@ -38,16 +51,13 @@ def read(path: Path) -> list[np.ndarray]:
         assert (stream.codec_context.name, stream.codec_context.pix_fmt) == ("h264", "yuv420p")
         assert (decoded[0].pts, decoded[0].rotation, stream.frames) == (0, 0, len(decoded))
         assert stream.sample_aspect_ratio in (None, 0, 1)  # In PyAV 19, an unset ratio is 0.
-    frames = [frame.to_ndarray(format="rgb24") for frame in decoded]
+    converter = VideoReformatter()  # Otherwise, each frame sets up a new one.
+    frames = [converter.reformat(frame, format="rgb24").to_ndarray() for frame in decoded]
     capture = cv2.VideoCapture(str(path))
     for frame in frames:
-        assert np.abs(capture.read()[1][..., ::-1].astype(int) - frame).mean() < 1
+        assert cv2.absdiff(cv2.cvtColor(capture.read()[1], cv2.COLOR_BGR2RGB), frame).mean() < 1
     assert not capture.read()[0]
     return frames
-
-
-def numbers(path: Path) -> list[int]:
-    return [number_of(frame) for frame in read(path)]
 
 
 def timing(path: Path) -> tuple[list[int], int]:
@@ -90,13 +100,13 @@ def test_a_cut_contains_exactly_the_frames_of_its_span(
     )
     # At 25 frames per second, this span has the frames 37 to 66 and lasts 1,200 ms.
     result = cut(path, 1.48, 2.68)
-    assert numbers(result) == list(range(37 - late, 67 - late))
+    assert result.numbers == list(range(37 - late, 67 - late))
 
     # `timing` returns the start of each frame and the duration, in milliseconds.
-    assert timing(result) == (list(range(0, 1200, 40)), 1200)
+    assert timing(result.path) == (list(range(0, 1200, 40)), 1200)
 
     # Without a span, the cut has all frames.
-    assert numbers(cut(path)) == list(range(100))
+    assert cut(path).numbers == list(range(100))
 
 
 @pytest.mark.parametrize("name", ["a.mp4", "a.mkv"])
@@ -107,8 +117,9 @@ def test_rounded_times_give_the_exact_frames_and_rate(tmp_path: Path, name: str)
         # The span has 7 frames, and its times are rounded down to milliseconds.
         start_s, end_s = (int(1000 * n / rate) / 1000 for n in (number, number + 7))
         result = cut(path, start_s, end_s)
-        assert numbers(result) == list(range(number, number + 7))
-        assert cv2.VideoCapture(str(result)).get(cv2.CAP_PROP_FPS) == pytest.approx(float(rate))
+        assert result.numbers == list(range(number, number + 7))
+        fps = cv2.VideoCapture(str(result.path)).get(cv2.CAP_PROP_FPS)
+        assert fps == pytest.approx(float(rate))
 
 
 @pytest.mark.parametrize(
@@ -120,30 +131,30 @@ def test_cuts_are_exact_despite_edit_lists_late_starts_and_clock_overflows(
     """A shift of -0.6 s hides 15 frames, and the clock of MPEG overflows at 95,443.7 s."""
     source = write_clip(tmp_path / "a.mp4", range(0, 4000, 40), gop=50, size=SIZE)
     path = remux(source, tmp_path / name, shift(shift_s))
-    assert numbers(cut(path)) == list(range(first, 100))
+    assert cut(path).numbers == list(range(first, 100))
 
     # At 25 frames per second, the span starts 25 frames and ends 60 frames after the first.
-    assert numbers(cut(path, 1.0, 2.4)) == list(range(first + 25, first + 60))
+    assert cut(path, 1.0, 2.4).numbers == list(range(first + 25, first + 60))
 
 
 def test_a_cut_continues_across_a_restart_of_the_clock(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.ts", range(50), "mpeg2video", size=SIZE, rate=RATE)
     # The clip of 2 s is appended to itself, so the span has 5 frames of each copy.
     path.write_bytes(2 * path.read_bytes())
-    assert numbers(cut(path, 1.8, 2.2)) == [*range(45, 50), *range(5)]
+    assert cut(path, 1.8, 2.2).numbers == [*range(45, 50), *range(5)]
 
 
 def test_variable_frame_rates_are_kept(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.mkv", [0, 40, 80, 5000, 5040, 5140, 5180], size=SIZE)
     # Frame 2 is shown from 0.08 to 5 s, so both spans start within it.
     result = cut(path, 3.0, 5.18)
-    assert numbers(result) == [2, 3, 4, 5]
+    assert result.numbers == [2, 3, 4, 5]
 
     # `timing` returns each frame's start and the duration, in ms from the start of the span.
-    assert timing(result) == ([0, 2000, 2040, 2140], 2180)
+    assert timing(result.path) == ([0, 2000, 2040, 2140], 2180)
     result = cut(path, 1.0, 2.5)
-    assert numbers(result) == [2]
-    assert timing(result) == ([0], 1500)
+    assert result.numbers == [2]
+    assert timing(result.path) == ([0], 1500)
 
 
 @pytest.mark.parametrize(
@@ -151,7 +162,7 @@ def test_variable_frame_rates_are_kept(tmp_path: Path) -> None:
     [{"rotation": 90}, {"rotation": 180}, {"rotation": 270, "mirrored": True}, {"aspect": (2, 1)}],
 )
 def test_frames_are_upright_with_square_pixels(tmp_path: Path, settings: dict[str, Any]) -> None:
-    frame = read(cut(write_clip(tmp_path / "a.mp4", [0, 40, 80], **settings)))[2]
+    frame = cut(write_clip(tmp_path / "a.mp4", [0, 40, 80], **settings)).frames[2]
     # The clip has 320 x 192 pixels. Pixels that are twice as wide halve its height.
     expected = image(2, 320, 96 if "aspect" in settings else 192)
     # The limit on the mean difference, in levels of 255, allows for the lossy encoding.
@@ -160,20 +171,20 @@ def test_frames_are_upright_with_square_pixels(tmp_path: Path, settings: dict[st
 
 def test_odd_sizes_become_even_and_changing_sizes_lose_no_frames(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.webm", [0, 40], "libvpx", size=(161, 97))
-    assert read(cut(path))[0].shape == (96, 160, 3)
+    assert cut(path).frames[0].shape == (96, 160, 3)
 
     # Two raw streams are concatenated, so the size changes after 5 of the 10 frames.
     path = write_clip(tmp_path / "a.h264", range(5), size=SIZE, rate=RATE)
     larger = write_clip(tmp_path / "b.h264", range(5), first_number=5, rate=RATE)
     path.write_bytes(path.read_bytes() + larger.read_bytes())
-    assert numbers(cut(path)) == list(range(10))
+    assert cut(path).numbers == list(range(10))
 
 
 def test_fields_are_deinterlaced(tmp_path: Path) -> None:
     # The clip has a moving bar in its upper 96 rows, and is not marked as interlaced.
     write_bar(tmp_path / "a.mpg", False, BAR_SPEED)
     # Take these rows of the third frame, without a margin of 4 rows.
-    grey = read(cut(tmp_path / "a.mpg"))[2][4:92].mean(2)
+    grey = cut(tmp_path / "a.mpg").frames[2][4:92].mean(2)
     # The bar is vertical, so neighbouring rows are equal unless the fields form a comb.
     assert np.abs(np.diff(grey, axis=0)).mean() < 1
 
@@ -195,7 +206,7 @@ def test_a_cut_has_the_same_colours_as_our_decoder_returns(
     [decoded_frame] = read_frames(VideoFile(str(tmp_path), path.name), [0.0], None)
     for end_s in (None, 0.08):
         # The limit on the mean difference, in levels of 255, allows for encoding the clip again.
-        assert np.abs(read(cut(path, None, end_s))[0].astype(int) - decoded_frame.rgb).mean() < 2.5
+        assert np.abs(cut(path, None, end_s).frames[0].astype(int) - decoded_frame.rgb).mean() < 2.5
 
 
 def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
@@ -216,13 +227,13 @@ def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
     # Neither a cut of the first second nor a copy of the whole file keeps these tags.
     for end_s in (1.0, None):
         result = cut(path, None, end_s)
-        assert not any(text in result.read_bytes() for text in (b"secret", b"48.8577"))
-        with av.open(str(result)) as container:
+        assert not any(text in result.path.read_bytes() for text in (b"secret", b"48.8577"))
+        with av.open(str(result.path)) as container:
             assert set(container.metadata) == {"major_brand", "minor_version", "compatible_brands"}
             assert [set(s.metadata) for s in container.streams] == [{"language", "handler_name"}]
     # The encoder's name is user data within the stream, which cameras also write.
-    assert b"videolan" not in result.read_bytes()
-    assert np.array_equal(read(result), read(source))
+    assert b"videolan" not in result.path.read_bytes()
+    assert np.array_equal(result.frames, read(source))
 
 
 @pytest.mark.parametrize("is_open", [False, True])
@@ -233,7 +244,7 @@ def test_readers_can_seek_if_key_frames_depend_on_others(tmp_path: Path, is_open
     path = write_clip(tmp_path / "a.mp4", range(60), gop=30, size=SIZE, rate=RATE, options=options)
     if not is_open:
         path = remux(path, tmp_path / "b.mp4", lambda packet: setattr(packet, "is_keyframe", True))
-    with av.open(str(cut(path))) as container:
+    with av.open(str(cut(path).path)) as container:
         stream = container.streams.video[0]
         # The frames lie on both sides of the key frame 30.
         for number in (20, 29, 31, 55):
@@ -251,7 +262,7 @@ def test_a_late_span_is_not_decoded_from_the_start(
     decode = VideoStream._frames
     monkeypatch.setattr(VideoStream, "_frames", lambda s, p: packets.append(p) or decode(s, p))
     # At 25 frames per second, this span has the frames 460 to 469.
-    assert numbers(cut(path, 18.4, 18.8)) == list(range(460, 470))
+    assert cut(path, 18.4, 18.8).numbers == list(range(460, 470))
     # The limit is twice a group of 25 frames and the span's 10 frames, out of 500 frames.
     assert len(packets) < 2 * (25 + 10)
 
@@ -285,9 +296,9 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
     # A cut has the tone at its original time, and its audio (48 kHz) is as long as its video.
     for start_s in (0.0, 3.6):
         result = cut(tmp_path / name, start_s, 6.0)
-        with av.open(str(result)) as container:
+        with av.open(str(result.path)) as container:
             samples = np.hstack([frame.to_ndarray() for frame in container.decode(audio=0)])
-        first_s = numbers(result)[0] / 25
+        first_s = result.numbers[0] / 25
         # These are the times, in the source, of all samples above half of the peak amplitude.
         loud_s = first_s + np.flatnonzero(abs(samples[0]) > abs(samples[0]).max() / 2) / 48_000
         assert loud_s[[0, -1]] == pytest.approx([4.0, 4.4], abs=0.02)
@@ -295,9 +306,9 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
         assert len(samples) == (1 if layout == "mono" else 2)
 
     # Cutting is reproducible, and a span after the end of the audio has no audio stream.
-    content = result.read_bytes()
-    assert cut(tmp_path / name, 3.6, 6.0).read_bytes() == content
-    with av.open(str(cut(tmp_path / name, 7.0, 8.0))) as container:
+    content = result.path.read_bytes()
+    assert cut(tmp_path / name, 3.6, 6.0).path.read_bytes() == content
+    with av.open(str(cut(tmp_path / name, 7.0, 8.0).path)) as container:
         assert not container.streams.audio
 
 

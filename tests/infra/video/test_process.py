@@ -1,8 +1,6 @@
 """The child process is killed if it hangs, and replaced if it crashes or needs much memory."""
 
-import ctypes
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -16,52 +14,25 @@ import pytest
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.video.process import MAX_RESIDENT, VideoProcess, worker_process
-from tests.infra.video.child_tasks import hang_in_c, pid
+from tests.infra.video.child_tasks import (
+    double,
+    hang_in_c,
+    hang_in_python,
+    leave,
+    null_pointer,
+    own_bug,
+    pid,
+    refuse,
+    segfault,
+    take,
+    talk,
+)
 
 
 @pytest.fixture(scope="module")
 def process() -> Iterator[VideoProcess]:
     with VideoProcess() as video_process:
         yield video_process
-
-
-def double(pixels: np.ndarray) -> np.ndarray:
-    return pixels * 2
-
-
-def hang_in_python() -> None:
-    while True:
-        time.sleep(3600)
-
-
-def segfault() -> None:
-    os.kill(os.getpid(), signal.SIGSEGV)
-
-
-def null_pointer() -> None:
-    ctypes.string_at(0)
-
-
-def leave() -> None:
-    os._exit(3)
-
-
-def refuse() -> None:
-    raise DecodeError("corrupt", "it is broken")
-
-
-def own_bug() -> None:
-    raise KeyError("a bug of ours")
-
-
-def talk() -> str:
-    print("libraries print")
-    os.write(1, b"wherever they like\n")
-    return "an answer"
-
-
-def take(num_bytes: int) -> int:
-    return int(np.ones(num_bytes, np.uint8).sum())
 
 
 def test_large_results_are_returned_and_printed_output_does_not_disturb_them(

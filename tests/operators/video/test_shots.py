@@ -39,6 +39,13 @@ def video(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.fixture(scope="module")
+def with_cuts(video: Path) -> pa.Table:
+    """The row of `video` with its cuts, which do not depend on the lengths of clips."""
+    location = {"root": str(video.parent), "uri": video.name}
+    return Shots().section_cuts(as_one_section(video_batch(location)))
+
+
 def split(shots: Shots, batch: pa.Table) -> pa.Table:
     """Run the operators of all three phases on a batch of files."""
     return shots(shots.section_cuts(as_one_section(batch)))
@@ -48,10 +55,9 @@ def spans(batch: pa.Table, row: int = 0) -> list[tuple[float, float]]:
     return [(span["start_s"], span["end_s"]) for span in batch["spans"][row].as_py()]
 
 
-def test_a_video_is_cut_into_clips(video: Path) -> None:
+def test_a_video_is_cut_into_clips(with_cuts: pa.Table) -> None:
     """The video has five shots, which last 3, 1, 12, 2 and 8 seconds."""
-    location = {"root": str(video.parent), "uri": video.name}
-    result = split(Shots(), video_batch(location))
+    result = Shots()(with_cuts)
     assert result["error"].to_pylist() == [None]
     # The shot from 3 s to 4 s is shorter than the default minimum of 2 s.
     np.testing.assert_allclose(spans(result), [(0, 3), (4, 16), (16, 18), (18, 26)], atol=1e-6)
@@ -60,12 +66,12 @@ def test_a_video_is_cut_into_clips(video: Path) -> None:
     assert result["duration_s"][0].as_py() == pytest.approx(26)
 
     # Long shots are split into equal parts, and the shot of 2 s is now too short.
-    limited = split(Shots(min_clip_s=2.5, max_clip_s=5.0), video_batch(location))
+    limited = Shots(min_clip_s=2.5, max_clip_s=5.0)(with_cuts)
     expected = [(0, 3), (4, 8), (8, 12), (12, 16), (18, 22), (22, 26)]
     np.testing.assert_allclose(spans(limited), expected, atol=1e-6)
 
     # Trimming at the cuts also makes the shot of 2 s too short.
-    trimmed = split(Shots(trim_s=0.25), video_batch(location))
+    trimmed = Shots(trim_s=0.25)(with_cuts)
     np.testing.assert_allclose(spans(trimmed), [(0, 2.75), (4.25, 15.75), (18.25, 26)], atol=1e-6)
 
 
@@ -78,16 +84,20 @@ def test_only_the_given_span_of_a_video_is_cut_into_clips(video: Path) -> None:
     assert result["duration_s"][0].as_py() == pytest.approx(5.5)
 
 
-def test_a_video_is_read_from_a_byte_range_of_a_file(video: Path, tmp_path: Path) -> None:
+def test_a_video_is_read_from_a_byte_range_of_a_file(
+    video: Path, with_cuts: pa.Table, tmp_path: Path
+) -> None:
     """Other bytes precede and follow the video, as in a tar archive."""
     data = video.read_bytes()
     (tmp_path / "t.tar").write_bytes(b"x" * 512 + data + b"y" * 512)
     location = {"root": str(tmp_path), "uri": "t.tar", "offset": 512, "length": len(data)}
-    whole = split(Shots(), video_batch({"root": str(video.parent), "uri": video.name}))
+    whole = Shots()(with_cuts)
     assert split(Shots(), video_batch(location))["spans"].equals(whole["spans"])
 
 
-def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None:
+def test_an_invalid_file_fails_only_its_row(
+    video: Path, with_cuts: pa.Table, tmp_path: Path
+) -> None:
     (tmp_path / "empty.mp4").write_bytes(b"")
     (tmp_path / "text.mp4").write_bytes(b"no video" * 100)
     earlier_error = {"stage": "load", "type": "missing", "message": "gone"}
@@ -107,7 +117,7 @@ def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None
         assert (error is None) == (clip_spans is not None)
 
     # The longest of the five shots lasts 12 s, so all of them are left out.
-    without_clips = split(Shots(min_clip_s=13.0), video_batch(valid))
+    without_clips = Shots(min_clip_s=13.0)(with_cuts)
     assert without_clips["error"][0].as_py()["type"] == "no_clip"
     assert len(without_clips["left_out"][0]) == 5
 

@@ -59,9 +59,8 @@ def test_the_default_rule_with_both_pairs_is_the_most_accurate_on_known_motion()
     """Compare the default rule with the paper's rule, and with only the pair that is 2 s apart."""
     motion_cases = cases("report", seeds=range(200, 202))
     pairs = [pairs_of(case, Flow(method="dis")) for case in motion_cases]
-    accuracy, class_recalls = recalls(
-        motion_cases, [MotionRule().classify(*pair) for pair in pairs]
-    )
+    verdicts = [MotionRule().classify(*pair) for pair in pairs]
+    accuracy, class_recalls = recalls(motion_cases, verdicts)
     assert accuracy >= 0.95
     assert min(class_recalls.values()) >= 0.75  # This allows one miss in the smallest class.
 
@@ -70,7 +69,7 @@ def test_the_default_rule_with_both_pairs_is_the_most_accurate_on_known_motion()
         motion_cases, [MotionRule().classify(None, across) for _, across in pairs]
     )
     paper_accuracy, _ = recalls(
-        motion_cases, [MotionRule(rule="paper").classify(*pair) for pair in pairs]
+        motion_cases, [MotionRule(rule="paper").decide(verdict.statistics) for verdict in verdicts]
     )
     assert across_only_accuracy < accuracy - 0.05
     assert paper_accuracy < accuracy - 0.2
