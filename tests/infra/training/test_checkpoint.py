@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -85,8 +86,19 @@ with lock_folder(Path({str(tmp_path)!r}), Ranks(0, 1, torch.device("cpu"))):
 """
     with lock_folder(tmp_path, ALONE):
         # The code runs in a second process, which tries to lock the same folder.
-        assert "another training run writes to" in run_code(code, exit_code=1)
+        last_line = run_code(code, exit_code=1).splitlines()[-1]
+    assert "ConfigError" in last_line
+    assert str(tmp_path) in last_line
     with lock_folder(tmp_path, ALONE):  # The lock was released.
+        pass
+
+
+def test_the_error_for_a_locked_folder_names_the_other_run(tmp_path: Path) -> None:
+    with (
+        patch("fcntl.lockf", side_effect=BlockingIOError),
+        pytest.raises(ConfigError, match="another training run writes to"),
+        lock_folder(tmp_path, ALONE),
+    ):
         pass
 
 

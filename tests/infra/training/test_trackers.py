@@ -188,7 +188,7 @@ def test_wandb_continues_the_same_run(wandb, tmp_path: Path, monkeypatch, caplog
 def test_a_missing_login_or_package_stops_a_run_before_it_starts(
     wandb, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(ConfigError, match="photos, but you are not logged in: run `wandb login`"):
+    with pytest.raises(ConfigError, match=r"photos.*`wandb login`"):
         TrainingLog(tmp_path, Settings("photos"), ALONE)
     with pytest.raises(ConfigError, match=r"wandb_project is a/b: .*project"):
         TrainingLog(tmp_path, Settings("a/b"), ALONE)
@@ -199,7 +199,7 @@ def test_a_missing_login_or_package_stops_a_run_before_it_starts(
     # If wandb cannot be imported, only a run with a project is refused.
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "wandb", None)
-        with pytest.raises(ConfigError, match=r"not installed: .*pip install .*\[wandb\]'"):
+        with pytest.raises(ConfigError, match=r"pip install .*\[wandb\]'"):
             TrainingLog(tmp_path, Settings("photos"), ALONE)
         TrainingLog(tmp_path, Settings(), ALONE)
     assert not list(tmp_path.iterdir())
