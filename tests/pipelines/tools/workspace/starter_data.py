@@ -1,6 +1,7 @@
 """Write images, videos and an edit for the tests of the starters."""
 
 import json
+from functools import cache
 from pathlib import Path
 
 import av
@@ -8,13 +9,20 @@ import numpy as np
 from PIL import Image, ImageOps
 
 
+@cache
+def _load_scene_and_face(photos: Path) -> tuple[Image.Image, Image.Image]:
+    scene = Image.open(photos / "china.jpg").resize((456, 256))
+    face = Image.open(photos / "astronaut.png").crop((130, 30, 330, 230)).resize((110, 110))
+    return scene, face
+
+
 def _draw(photos: Path, left: int | None) -> Image.Image:
     """Return a landscape of 456 x 256 pixels, with a face at the position ``left``."""
-    scene = Image.open(photos / "china.jpg").resize((456, 256))
+    scene, face = _load_scene_and_face(photos)
+    image = scene.copy()
     if left is not None:
-        face = Image.open(photos / "astronaut.png").crop((130, 30, 330, 230)).resize((110, 110))
-        scene.paste(face, (left, 70))
-    return scene
+        image.paste(face, (left, 70))
+    return image
 
 
 def write_event(photos: Path, path: Path) -> None:
@@ -43,10 +51,11 @@ def save_photo(name, image, caption="A cup of coffee.", quality=92, **metadata):
 
 def write_pan(name, photo, start_s, end_s, bar=0):
     """Write a pan. The brightness of its top left corner is ten times the time in seconds."""
+    scene = photo.resize((1200, 800))
     with av.open(f"data/{name}.mp4", "w") as video:
         stream = video.add_stream("libx264", rate=4, width=384, height=256 + 2 * bar)
         for number in range(4 * start_s, 4 * end_s):
-            frame = photo.resize((1200, 800)).crop((8 * number, 300, 8 * number + 384, 556))
+            frame = scene.crop((8 * number, 300, 8 * number + 384, 556))
             frame.paste((round(2.5 * number),) * 3, (0, 0, 64, 64))
             frame = ImageOps.expand(frame, (0, bar))
             video.mux(stream.encode(av.VideoFrame.from_image(frame)))

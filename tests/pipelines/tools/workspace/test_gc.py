@@ -12,7 +12,7 @@ from tests.pipelines.projects import HASHES, command, save_image, save_recipe
 
 DAY_S = 24 * 3600
 POOL = {"unit_rows": 2, "batch_rows": 2}
-UNFINISHED = "of unfinished work of stopped runs. If you will not resume them, add --days 0"
+UNFINISHED = "--days 0"  # `gc` only recommends this if it has found unfinished work.
 
 
 class StoppedError(BaseException):

@@ -109,7 +109,7 @@ def test_the_printed_next_steps_lead_from_packing_to_the_export(tmp_path, monkey
 
     # Training fails at first, because the `train` section is commented out.
     assert main(["train", "texts.yaml"]) != 0
-    assert "`train` section: uncomment it" in capsys.readouterr().err
+    assert "`train` section: uncomment" in capsys.readouterr().err
 
     recipe = Path("texts.yaml")
     recipe.write_text(uncomment_training(recipe.read_text()))

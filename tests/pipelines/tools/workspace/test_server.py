@@ -44,14 +44,15 @@ def test_only_a_server_writes_a_text_before_each_frame(url, photos, curate_here,
     assert num_frames >= 3
     assert kinds == (["text", "image"] if has_server else ["image"]) * num_frames
 
-    # `init` says it once, and the runs of its recipe do not repeat it.
-    assert ("no texts between their frames" in notes) != has_server
-    assert "no texts between" not in "\n".join(loss_lines(recipe))
+    # Only `init` recommends a server, and the runs of its recipe do not repeat it.
+    assert ("use --server" in notes) != has_server
+    assert not any("between" in line for line in loss_lines(recipe))
 
 
 def test_a_recipe_that_expects_texts_between_frames_without_a_model_gets_a_remark():
     Path("data/a.mp4").write_bytes(b"x")
-    create("videos")
+    _, notes = create("videos")
+    assert "no texts between their frames" in notes
     recipe = nextscale.load_recipe("videos.yaml", {"transitions.operator.between_frames": True})
     assert any("no texts between its frames" in remark for remark in recipe.remarks)
 

@@ -1,0 +1,14 @@
+"""Fixtures for the tests of the workspace tools."""
+
+from functools import lru_cache
+
+import pytest
+import yaml
+
+compose_once = lru_cache(maxsize=256)(yaml.compose)
+
+
+@pytest.fixture(autouse=True)
+def parse_starters_once(monkeypatch):
+    """`init` parses a starter again for each edit, and most tests make the same edits."""
+    monkeypatch.setattr(yaml, "compose", compose_once)
