@@ -9,6 +9,7 @@ from PIL import Image
 
 import nextscale
 from nextscale.examples.demo import shapes
+from nextscale.infra.sql import catalog
 from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.run import curate
 
@@ -62,5 +63,5 @@ def curate_scenes(*groups: dict, **sections: object) -> nextscale.Recipe:
 
 
 def query(recipe: nextscale.Recipe, sql: str) -> list[tuple]:
-    with nextscale.connect(recipe) as con:
+    with catalog.connect(recipe.storage, query=sql) as con:
         return con.sql(sql).fetchall()

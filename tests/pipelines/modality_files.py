@@ -10,19 +10,24 @@ from PIL import Image
 import nextscale
 from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.schema import digest
+from tests.clips import write_images
 
 PAIRS = {"kind": "pairs", "columns": {"images": ["a", "b"], "group": "g", "turn": "t"}}
 VIDEO = {
     "clips": {"shots": {}},
-    "frames": {"min_frames": 1, "max_frames": 1},
+    "frames": {"min_frames": 1, "max_frames": 1, "flow": {"method": "dis", "short_side": 128}},
     "transitions": {"operator": {"engine": "none"}},
 }
 NEAR_TEXT = {"duplicates": {"near_text": {}}, "documents": {}}
 
 
-def image(name):
+def draw(name):
     cells = np.random.default_rng([*name.encode()]).integers(0, 255, (6, 6, 3), np.uint8)
-    Image.fromarray(cells).resize((256, 256), Image.Resampling.BICUBIC).save(f"data/{name}.png")
+    return Image.fromarray(cells).resize((256, 256), Image.Resampling.BICUBIC)
+
+
+def image(name):
+    draw(name).save(f"data/{name}.png")
     return f"{name}.png"
 
 
@@ -34,9 +39,11 @@ def add_image(name, _):
     Path(f"data/{image(name)}").with_suffix(".txt").write_text(f"The image {name}.")
 
 
-def add_video(name, request):
-    clip = request.getfixturevalue("demo_clips")["china_pan.mp4"]
-    Path(f"data/{name}.mp4").write_bytes(clip.data + b"\0\0\0\x09free" + name.encode())
+def add_video(name, _):
+    """Write a pan of 2.4 s."""
+    scene = np.asarray(draw(name))
+    frames = [np.roll(scene, shift, axis=1) for shift in range(60)]
+    write_images(Path(f"data/{name}.mp4"), frames)
 
 
 def add_text(name, _):

@@ -1,6 +1,7 @@
 """`forget` removes content wherever it appears, and nothing else without a decision."""
 
 import json
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -96,7 +97,7 @@ def test_near_duplicates_need_a_choice(choice, kept):
     with Image.open("data/anna.png") as image:
         image.resize((80, 80)).save("data/ben.png")
     curate(recipe)
-    with pytest.raises(ConfigError, match=r"share a file \(s/ben\.png\): add --with-copies"):
+    with pytest.raises(ConfigError, match=r"\(s/ben\.png\).*--keep-copies"):
         forget_samples(recipe, Request(ANNA, yes=True))
     assert forget_samples(recipe, Request(ANNA, **{choice: True}))
     # Element 0 lists the users whose samples are kept.
@@ -154,16 +155,16 @@ def test_a_row_with_a_bad_key_is_removed_alone_and_permanently(key):
     assert outcome(recipe) == (["ben"], 1)
 
 
-def test_a_video_in_a_tar_is_removed_with_its_last_clip(demo_clips):
+def test_a_video_in_a_tar_is_removed_with_its_last_clip():
     with tarfile.open("data/a.tar", "w") as tar:
-        for name in ("china_pan.mp4", "rocket_short.mp4"):
-            Path(name).write_bytes(demo_clips[name].data)
+        for name, length_s in {"long.mp4": 3, "short.mp4": 1}.items():
+            write_coloured_shots(Path(name), (length_s,))
             tar.add(name)
     recipe = make_recipe("video", {"kind": "webdataset"}, clips={"shots": {}})
     index_clips(recipe)
-    assert forget_samples(recipe, Request("key LIKE '%china%'", verify=True))
+    assert forget_samples(recipe, Request("key LIKE '%long%'", verify=True))
     index_clips(recipe)
-    assert query(recipe, "SELECT key FROM videos WHERE error IS NULL") == [("a.tar/rocket_short",)]
+    assert query(recipe, "SELECT key FROM videos WHERE error IS NULL") == [("a.tar/short",)]
 
 
 def cut_videos(shots):
@@ -224,14 +225,15 @@ def test_a_removed_image_is_not_stored_again_from_a_new_url():
 @pytest.mark.parametrize(
     ("kind", "clips"), [("folder", {"shots": {}}), ("jsonl", {}), ("jsonl", {"shots": {}})]
 )
-def test_a_renamed_video_stays_out(kind, clips, demo_clips):
+def test_a_renamed_video_stays_out(kind, clips):
+    write_coloured_shots(Path("original.mp4"), (3,))
     recipe = make_recipe("video", {"kind": kind}, clips=clips)
 
     # This stores the same video under the given name, scores it, and returns the error types.
     def errors_as(name):
         for earlier in Path("data").iterdir():
             earlier.unlink()
-        Path(f"data/{name}").write_bytes(demo_clips["china_pan.mp4"].data)
+        shutil.copy("original.mp4", f"data/{name}")
         write_table("a.jsonl", [{"video": name}])
         [samples] = index_clips(recipe)
         score_source(recipe, recipe.sources[0], samples)

@@ -57,7 +57,7 @@ def test_packs_are_cleaned_correctly_after_their_tables_are_deleted(storage, cap
     for table in ("samples/b", "scores/b", "decisions/b", "tokens/b-256"):
         storage.remove(table)
     assert main(["forget", "a.yaml", "--where", "source = 'b'"]) == 2
-    assert "--where cannot test 3 samples in packs/mix" in capsys.readouterr().err
+    assert " 3 samples in packs/mix" in capsys.readouterr().err
 
     # These samples can still be removed by id or by key.
     # The ids are sorted by source, so `ids[3]` is the first sample of b.

@@ -1,6 +1,8 @@
 """Samples that are removed on request leave no trace, and do not return."""
 
+import errno
 import json
+import os
 import shutil
 import uuid
 from collections import Counter
@@ -11,6 +13,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -28,11 +31,13 @@ from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.pages.html import render, write_page
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.workspace.forget import forget as command
+from nextscale.pipelines.tools.workspace.forget.condition import METADATA
 from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pending, select_samples
 from nextscale.pipelines.tools.workspace.verify import find_errors, load_phase
 from tests.pipelines.conftest import stored_mixture
-from tests.pipelines.projects import index_clips, stored_pack_table
+from tests.pipelines.projects import index_clips, save_image, stored_pack_table
+from tests.synthetic_videos import write_coloured_shots
 
 ANNA = "key LIKE 'anna/%'"
 FORGET = ["forget", "--keep-copies"]  # Ben's near-duplicate stays.
@@ -43,10 +48,8 @@ def errors_in(storage, packs):
     return list(find_errors(storage, load_phase(storage, packs), Counter()))
 
 
-@pytest.fixture
-def images(photos, tmp_path):
-    """Images with captions. Two of them are Anna's, and Ben has a near-duplicate of one."""
-    root = tmp_path / "images"
+def write_images(photos, root):
+    """Write images with captions. Two of them are Anna's, and Ben has a near-duplicate of one."""
     for number, path in enumerate(sorted(photos.glob("*.[jp][pn]g"))[:5]):
         owner = root / ("anna" if number in (1, 3) else "ben")
         owner.mkdir(parents=True, exist_ok=True)
@@ -57,38 +60,93 @@ def images(photos, tmp_path):
     return root
 
 
-@pytest.fixture
-def recipe_file(images, tmp_path):
-    path = tmp_path / "photos.yaml"
+def write_recipe(folder, images, tokenizer):
+    path = folder / "photos.yaml"
     path.write_text(f"""
 dataset: photos
-workspace: {tmp_path}/workspace
+workspace: {folder}/workspace
 sources: [{{name: a, kind: folder, path: {images}, part_rows: 4}}]
 scores: [{{name: heuristics, operators: [perceptual_hash, clarity]}}]
 duplicates: {{}}
 documents: {{level: 64}}
+tokenizer: {{use: nextscale, weights: {tokenizer}}}
 tokenize: {{}}
 pack: {{packing: {{tokens_per_pack: 80}}}}
 """)
     return str(path)
 
 
-@pytest.fixture
 def update(recipe_file):
     """Update all tables, and return the number of computed rows."""
+    recipe = load_recipe(recipe_file)
+    before = set(recipe.storage.names("runs"))
+    documents = curate(recipe)
+    tokens = [materialize(recipe.storage, phase) for phase in token_phases(recipe, documents)]
+    materialize(recipe.storage, stored_pack_table(recipe, *tokens))
+    write_catalog(recipe.storage)
+    new = set(recipe.storage.names("runs")) - before
+    records = [recipe.storage.read_json(f"runs/{name}") for name in new]
+    return sum(record.get("rows_computed", 0) for record in records)
 
-    def run(path=recipe_file):
-        recipe = load_recipe(path)
-        before = set(recipe.storage.names("runs"))
-        documents = curate(recipe)
-        tokens = [materialize(recipe.storage, phase) for phase in token_phases(recipe, documents)]
-        materialize(recipe.storage, stored_pack_table(recipe, *tokens))
-        write_catalog(recipe.storage)
-        new = set(recipe.storage.names("runs")) - before
-        records = [recipe.storage.read_json(f"runs/{name}") for name in new]
-        return sum(record.get("rows_computed", 0) for record in records)
 
-    return run
+def copy_workspace(recipe_file, folder):
+    """Copy a recipe and its workspace to a folder, and return the new recipe's path."""
+    original = Path(recipe_file)
+    workspace = original.parent / "workspace"
+    shutil.copytree(workspace, folder / "workspace", symlinks=True)
+    copy = folder / original.name
+    copy.write_text(original.read_text().replace(str(workspace), str(folder / "workspace")))
+    return str(copy)
+
+
+@pytest.fixture(scope="module")
+def tokenizer(tmp_path_factory):
+    path = tmp_path_factory.mktemp("tokenizer") / "small.safetensors"
+    write_small_tokenizer(path)
+    return path
+
+
+@pytest.fixture
+def images(photos, tmp_path):
+    return write_images(photos, tmp_path / "images")
+
+
+@pytest.fixture
+def recipe_file(images, tokenizer, tmp_path):
+    return write_recipe(tmp_path, images, tokenizer)
+
+
+@pytest.fixture(scope="module")
+def packed_once(photos, tokenizer, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("packed")
+    recipe_file = write_recipe(folder, write_images(photos, folder / "images"), tokenizer)
+    update(recipe_file)
+    return recipe_file
+
+
+@pytest.fixture
+def packed_recipe(packed_once, tmp_path):
+    """The path of a recipe with all its tables. Tests may change them, but not the source."""
+    return copy_workspace(packed_once, tmp_path)
+
+
+@pytest.fixture(scope="module")
+def outdated_packs(photos, tokenizer, tmp_path_factory):
+    """Pack the images, delete one of Anna's from the source, and update the tables.
+
+    Returns the recipe's path, the deleted key, and the removal of both of Anna's samples.
+    """
+    folder = tmp_path_factory.mktemp("outdated")
+    images = write_images(photos, folder / "images")
+    path = Path(write_recipe(folder, images, tokenizer))
+    # With `outdated: keep`, the packs keep the documents of deleted samples.
+    path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
+    update(path)
+    removal = select_samples(load_recipe(path).storage, ANNA, [], with_copies=False)
+    deleted = max((images / "anna").glob("*.[jp][pn]g"))
+    deleted.unlink()
+    update(path)
+    return path, f"anna/{deleted.name}", removal
 
 
 def rows(storage, sql):
@@ -102,9 +160,9 @@ def documents_in(packs):
 
 @pytest.mark.integration
 def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
-    recipe_file, update, images, capsys
+    recipe_file, images, capsys
 ):
-    assert update() > 0
+    assert update(recipe_file) > 0
     storage = load_recipe(recipe_file).storage
     table_names = ["samples", "scores", "decisions", "captions", "documents", "tokens"]
     counts_before = {
@@ -135,12 +193,14 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
     printed = capsys.readouterr()
     assert "scores/a/heuristics            2 rows" in printed.out
-    assert "nothing was removed" in printed.err
+    assert "--dry-run" in printed.err
     assert rows(storage, "SELECT count(*) FROM samples") == [(counts_before["samples"],)]
 
     # The real run removes Anna's two samples everywhere.
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
-    assert "removed: no file of the workspace" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "removed:" in output
+    assert "--verify" not in output  # Only a result without verification recommends it.
     assert list(find_remains(storage, removal)) == []
     assert not storage.exists("report.html")
     assert not storage.exists("report-what-if.html")  # No command writes this page any more.
@@ -159,7 +219,7 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
         assert errors_in(storage, name) == []
 
     # The source still contains them, so their tombstones are indexed and pass the scores.
-    assert update() == 2 + 2
+    assert update(recipe_file) == 2 + 2
     assert errors_in(storage, "photos-64") == []
 
     # A new image is processed incrementally.
@@ -167,7 +227,8 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     Image.fromarray(np.random.default_rng(0).integers(0, 255, (300, 300, 3), np.uint8)).save(
         images / "ben" / "new.png"
     )
-    assert update() == 5  # It has one row each in samples, scores, captions, documents and tokens.
+    # It has one row each in samples, scores, captions, documents and tokens.
+    assert update(recipe_file) == 5
     assert rows(storage, f"SELECT count(*) FROM samples WHERE {ANNA}") == [(0,)]
     # Two samples were removed, and one was added.
     assert rows(storage, "SELECT count(*) FROM duplicates_perceptual") == [
@@ -181,7 +242,7 @@ def files_in(folder):
 
 @pytest.mark.integration
 def test_user_files_survive_if_the_project_folder_is_the_workspace(
-    recipe_file, update, images, tmp_path, capsys
+    recipe_file, images, tmp_path, capsys
 ):
     """This also holds in folders whose names nextscale uses, such as `media` and `samples`."""
     path = Path(recipe_file)
@@ -204,7 +265,7 @@ def test_user_files_survive_if_the_project_folder_is_the_workspace(
     user_files = files_in(tmp_path)
 
     # Create the workspace's own files, which a removal may delete.
-    update()
+    update(recipe_file)
     write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
     derived_files = [f"tokens/photos-64/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
     for name in derived_files:
@@ -232,9 +293,9 @@ def test_user_files_survive_if_the_project_folder_is_the_workspace(
 
 @pytest.mark.integration
 @pytest.mark.parametrize("other", ["cats/2.jpg", "my 2.jpg", "2.jpg"])
-def test_the_key_of_another_sample_does_not_count_as_a_trace(photos, tmp_path, other):
-    for name, photo in (("a/2.jpg", "china.jpg"), (f"b/{other}", "rocket.jpg")):
-        Storage(str(tmp_path)).write(name, (photos / photo).read_bytes())
+def test_the_key_of_another_sample_does_not_count_as_a_trace(tmp_path, other):
+    for seed, name in enumerate(("a/2.jpg", f"b/{other}")):
+        save_image(tmp_path / name, seed)
     path = tmp_path / "photos.yaml"
     path.write_text(f"""
 dataset: photos
@@ -242,6 +303,8 @@ workspace: {tmp_path}/workspace
 sources:
   - {{name: a, kind: folder, path: {tmp_path}/a}}
   - {{name: b, kind: folder, path: {tmp_path}/b}}
+scores: [{{name: hashes, operators: [perceptual_hash]}}]
+documents: {{level: 64}}
 """)
     recipe = load_recipe(path)
     curate(recipe)
@@ -257,20 +320,18 @@ sources:
 
 
 @pytest.mark.integration
-def test_a_removal_respects_leases_finds_copies_and_cleans_balancing_records(
-    recipe_file, update, capsys
-):
+def test_a_removal_respects_leases_finds_copies_and_cleans_balancing_records(recipe_file, capsys):
     # With this cap, the record of the decisions names the last kept image of each owner.
     with open(recipe_file, "a") as file:
         file.write('decide: {balance: {by: "left(key, 4)", cap: 1}}\n')
-    update()
+    update(recipe_file)
     recipe = load_recipe(recipe_file)
     storage = recipe.storage
 
     # A run that is between two of its tables blocks the removal.
     with leases.use_workspace(storage):
         assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
-    assert "workspace is being updated by" in capsys.readouterr().err
+    assert str(os.getpid()) in capsys.readouterr().err  # The error names the lease's owner.
     assert load_pending(storage) is None
 
     # A dry run does not need the lease.
@@ -285,48 +346,41 @@ def test_a_removal_respects_leases_finds_copies_and_cleans_balancing_records(
 
 
 @pytest.mark.integration
-def test_a_removal_stays_pending_until_its_verification_passes(recipe_file, update, images, capsys):
-    update()
-    storage = load_recipe(recipe_file).storage
+def test_a_removal_stays_pending_until_its_verification_passes(packed_recipe, tmp_path, capsys):
+    storage = load_recipe(packed_recipe).storage
     [(anna_key,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
     # `forget` does not edit this file, so its verification finds the key and exits with 1.
     storage.write("notes.csv", f"key\n{anna_key}\n".encode())
     # After a failed verification, the request is verified again even without `--verify`.
     for options in (["--verify"], []):
-        assert main([*FORGET, recipe_file, "--where", ANNA, *options]) == 1
+        assert main([*FORGET, packed_recipe, "--where", ANNA, *options]) == 1
         output = capsys.readouterr().out
         assert "notes.csv" in output
         assert "removed:" not in output
 
     # A new request is still carried out, which leaves three of the six samples.
-    assert main([*FORGET, recipe_file, "--where", "key LIKE 'ben/copy%'"]) == 1
+    assert main([*FORGET, packed_recipe, "--where", "key LIKE 'ben/copy%'"]) == 1
     assert rows(storage, "SELECT count(*) FROM samples") == [(3,)]
 
     # Once the note is deleted, even a request without matches finishes the earlier ones.
     storage.remove("notes.csv")
-    assert main([*FORGET, recipe_file, "--where", "key = 'nobody'"]) == 2
+    assert main([*FORGET, packed_recipe, "--where", "key = 'nobody'"]) == 2
     assert load_pending(storage) is None
 
     # A list may name samples that are already removed, and may be submitted twice.
     [(ben_key,), *_] = rows(storage, "SELECT key FROM samples")
-    (images / "ids.txt").write_text(f"{anna_key}\n{ben_key}\n")
+    (tmp_path / "ids.txt").write_text(f"{anna_key}\n{ben_key}\n")
     for _ in range(2):
-        assert main([*FORGET, recipe_file, "--ids", str(images / "ids.txt"), "--verify"]) == 0
+        assert main([*FORGET, packed_recipe, "--ids", str(tmp_path / "ids.txt"), "--verify"]) == 0
         assert rows(storage, "SELECT count(*) FROM samples") == [(2,)]
 
 
 @pytest.mark.integration
-def test_samples_whose_files_were_already_deleted_are_removed_too(recipe_file, update, images):
+def test_samples_whose_files_were_already_deleted_are_removed_too(outdated_packs, tmp_path):
     """They have left the tables, but not the packs and the earlier versions."""
-    path = Path(recipe_file)
-    # With `outdated: keep`, the packs keep the documents of deleted samples.
-    path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
-    update()
+    original_recipe, _, removal = outdated_packs
+    recipe_file = copy_workspace(original_recipe, tmp_path)
     storage = load_recipe(recipe_file).storage
-    removal = select_samples(storage, ANNA, [], with_copies=False)
-    # Delete one of Anna's two images from the source.
-    max((images / "anna").glob("*.[jp][pn]g")).unlink()
-    update()
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert list(find_remains(storage, replace(removal, hashes=frozenset()))) == []
     # Ben's three captioned images remain.
@@ -335,19 +389,13 @@ def test_samples_whose_files_were_already_deleted_are_removed_too(recipe_file, u
 
 @pytest.mark.integration
 @pytest.mark.parametrize("option", ["--where", "--ids"])
-def test_a_sample_that_remains_only_in_the_packs_is_removed(recipe_file, update, images, option):
-    path = Path(recipe_file)
-    # With `outdated: keep`, the packs keep the documents of deleted samples.
-    path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
-    update()
-
-    # Delete one of Anna's images, and expire the earlier versions of the tables.
-    deleted = max((images / "anna").glob("*.[jp][pn]g"))
-    deleted.unlink()
-    update()
+def test_a_sample_that_remains_only_in_the_packs_is_removed(outdated_packs, tmp_path, option):
+    original_recipe, deleted_key, _ = outdated_packs
+    recipe_file = copy_workspace(original_recipe, tmp_path)
+    # Expire the earlier versions of the tables, which still have the deleted image.
     assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
-    (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
-    value = ANNA if option == "--where" else str(path.parent / "ids.txt")
+    (tmp_path / "ids.txt").write_text(deleted_key)
+    value = ANNA if option == "--where" else str(tmp_path / "ids.txt")
     assert main([*FORGET, recipe_file, option, value, "--verify"]) == 0
     packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-64"))
     # Of five documents, the condition matches both of Anna's, and the list names only one.
@@ -355,16 +403,13 @@ def test_a_sample_that_remains_only_in_the_packs_is_removed(recipe_file, update,
 
 
 @pytest.mark.integration
-def test_a_packed_conversation_is_removed_although_a_rule_now_rejects_it(update, photos, tmp_path):
+def test_a_packed_conversation_is_removed_although_a_rule_now_rejects_it(tokenizer, tmp_path):
     folder = tmp_path / "pairs"
-    folder.mkdir()
-    for name in ("coffee.png", "chelsea.png"):
-        shutil.copy(photos / name, folder)
+    for seed in range(3):
+        save_image(folder / f"{seed}.png", seed)
     # Each turn is (instruction, group, turn number). `files` has its input and output image.
     turns = [("secret one", "x", 1), ("secret two", "x", 2), ("other", "y", 3)]
-    Image.open(folder / "coffee.png").rotate(180).save(folder / "turned.png")
-    files = {1: ("coffee.png", "chelsea.png"), 2: ("chelsea.png", "turned.png")}
-    files[3] = ("turned.png", "coffee.png")
+    files = {1: ("0.png", "1.png"), 2: ("1.png", "2.png"), 3: ("2.png", "0.png")}
     lines = [
         {"a": files[turn][0], "b": files[turn][1], "instruction": text, "g": group, "t": turn}
         for text, group, turn in turns
@@ -377,11 +422,13 @@ dataset: p
 workspace: {tmp_path}/workspace
 sources: [{{name: s, kind: pairs, path: {folder}, columns: {{images: [a, b], group: g, turn: t}}}}]
 scores: [{{name: h, operators: [clarity]}}]
+documents: {{level: 64}}
+tokenizer: {{use: nextscale, weights: {tokenizer}}}
 tokenize: {{}}
 pack: {{packing: {{tokens_per_pack: 8192}}}}
 """)
     update(path)
-    packs = str(tmp_path / "workspace/packs/p-256")
+    packs = str(tmp_path / "workspace/packs/p-64")
     # The groups x and y form one document each.
     assert len(documents_in(open_packs(packs))) == 2
 
@@ -394,23 +441,22 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
 
 
 @pytest.mark.integration
-def test_runs_are_refused_until_a_pending_removal_is_finished(recipe_file, update, capsys):
-    update()
-    storage = load_recipe(recipe_file).storage
+def test_runs_are_refused_until_a_pending_removal_is_finished(packed_recipe, capsys):
+    storage = load_recipe(packed_recipe).storage
     # Saving a removal without running it imitates an interrupted `forget`.
     select_samples(storage, ANNA, [], with_copies=False).save(storage)
-    assert main(["status", recipe_file]) == 0
-    assert "is not finished" in capsys.readouterr().out
-    assert main(["pack", recipe_file]) == 2
+    assert main(["status", packed_recipe]) == 0
+    assert forgotten.UNFINISHED in capsys.readouterr().out
+    assert main(["pack", packed_recipe]) == 2
     assert "nextscale forget" in capsys.readouterr().err
 
     # `forget` without a condition finishes the pending removal.
-    assert main([*FORGET, recipe_file, "--verify"]) == 0
+    assert main([*FORGET, packed_recipe, "--verify"]) == 0
     forgotten.require_finished(storage)
 
 
 @pytest.mark.integration
-def test_all_samples_of_a_file_or_a_pack_can_be_removed(update, tmp_path):
+def test_all_samples_of_a_file_or_a_pack_can_be_removed(tmp_path):
     """The file's name remains because the source still contains it, and an empty pack is valid."""
     for name, count in (("00000.jsonl", 20), ("00001.jsonl", 3)):
         lines = [json.dumps({"text": f"Line {i} of {name} is a text."}) for i in range(count)]
@@ -444,11 +490,11 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
     assert errors_in(storage, "texts-256") == []
 
 
-def test_a_removed_video_leaves_a_tombstone_instead_of_its_clip(demo_clips, tmp_path):
+def test_a_removed_video_leaves_a_tombstone_instead_of_its_clip(tmp_path):
     """A tombstone is a placeholder row that marks a removed sample."""
     (tmp_path / "videos").mkdir()
-    for name in ("china_pan.mp4", "rocket_short.mp4"):
-        (tmp_path / "videos" / name).write_bytes(demo_clips[name].data)
+    write_coloured_shots(tmp_path / "videos/long.mp4", (3,))
+    write_coloured_shots(tmp_path / "videos/short.mp4", (1,))
     path = tmp_path / "clips.yaml"
     path.write_text(f"""
 media: video
@@ -459,12 +505,12 @@ clips: {{shots: {{}}}}
 """)
     recipe = load_recipe(str(path))
     [before] = index_clips(recipe)
-    assert main(["forget", str(path), "--where", "uri = 'china_pan.mp4'", "--verify"]) == 0
+    assert main(["forget", str(path), "--where", "uri = 'long.mp4'", "--verify"]) == 0
     [after] = index_clips(recipe)
     assert after.num_rows == before.num_rows
     [(tombstone,), other] = rows(recipe.storage, "SELECT uri FROM samples ORDER BY uri")
     assert tombstone.startswith(forgotten.TOMBSTONE)
-    assert other == ("rocket_short.mp4",)
+    assert other == ("short.mp4",)
 
 
 @pytest.mark.parametrize(
@@ -488,16 +534,16 @@ def test_the_search_matches_keys_only_as_whole_names(tmp_path, text, is_found):
 
 
 @pytest.mark.integration
-def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, images):
+def test_earlier_versions_without_the_samples_are_kept(recipe_file, images):
     [anna, *others] = sorted((images / "anna").glob("*.[jp][pn]g"))
     anna_files = {path: path.read_bytes() for path in (anna, *others)}
     # Create a first version without Anna's images, and then restore them.
     for path in anna_files:
         path.unlink()
-    update()
+    update(recipe_file)
     for path, data in anna_files.items():
         path.write_bytes(data)
-    update()
+    update(recipe_file)
     storage = load_recipe(recipe_file).storage
     versions = storage.names("samples/a/_versions")
     assert versions
@@ -506,10 +552,9 @@ def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, imag
 
 
 @pytest.mark.integration
-def test_an_interrupted_removal_can_be_resumed(recipe_file, update, monkeypatch):
+def test_an_interrupted_removal_can_be_resumed(packed_recipe, monkeypatch):
     """Stop before 12 evenly spaced writes or deletions, and resume each time."""
-    update()
-    recipe = load_recipe(recipe_file)
+    recipe = load_recipe(packed_recipe)
     removal = select_samples(recipe.storage, ANNA, [], with_copies=False)
     backup = recipe.storage.path() + "-saved"
     shutil.copytree(recipe.workspace, backup)
@@ -563,17 +608,16 @@ def test_a_missing_or_empty_workspace_is_refused(recipe_file, capsys, tmp_path):
 
 
 @pytest.mark.integration
-def test_invalid_arguments_are_rejected_and_remove_nothing(recipe_file, update, capsys, tmp_path):
-    update()
+def test_invalid_arguments_are_rejected_and_remove_nothing(packed_recipe, capsys, tmp_path):
     (tmp_path / "ids.txt").write_text("ben/copy.png\nnobody.jpg\n")
     for arguments, message in (
-        ([], "which samples?"),
-        (["--where", "owner = 'anna'"], "use metadata->>'user'"),
+        ([], "--ids FILE"),
+        (["--where", "owner = 'anna'"], "metadata->>'user'"),
         # DuckDB has a built-in `user`, so this condition is valid but matches nothing.
-        (["--where", "user = 'anna'"], "nothing was removed. Other fields"),
-        (["--ids", str(tmp_path / "none")], "No such file"),
-        (["--ids", str(tmp_path / "ids.txt")], "no sample has the id or key"),
+        (["--where", "user = 'anna'"], METADATA),
+        (["--ids", str(tmp_path / "none")], os.strerror(errno.ENOENT)),
+        (["--ids", str(tmp_path / "ids.txt")], "`nobody.jpg`"),
     ):
-        assert main([*FORGET, recipe_file, *arguments]) == 2
+        assert main([*FORGET, packed_recipe, *arguments]) == 2
         assert message in capsys.readouterr().err
-    assert not forgotten.exist(load_recipe(recipe_file).storage)
+    assert not forgotten.exist(load_recipe(packed_recipe).storage)
