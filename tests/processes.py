@@ -14,8 +14,7 @@ if not torch.cuda.is_available():
     os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns that it guesses
 get_temp_dir()  # for the server's socket, before a test selects a folder whose path is too long
 SERVER = multiprocessing.get_context("forkserver")
-# Every optimizer imports the first, and every evaluation of a tokenizer the second.
-SERVER.set_forkserver_preload(["torch._dynamo", "torchmetrics", "deepspeed"])
+SERVER.set_forkserver_preload(["nextscale.tests.preloaded"])
 
 START = """
 import multiprocessing, os, sys, torch
