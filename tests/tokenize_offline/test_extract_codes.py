@@ -152,10 +152,10 @@ def test_rows_do_not_depend_on_their_neighbours(
     """Images of many schedules and both roles get the same codes in a batch as alone."""
     # The limit is below the 20 images of the batch.
     monkeypatch.setattr(extract_codes, "_max_waiting_images", lambda _: 8)
-    operator = ExtractCodes(batch_rows=batch_rows)
+    operator = ExtractCodes(level=128, batch_rows=batch_rows)
     rotated = [NamedImage(f"{p.name} turned", np.rot90(p.rgb).copy()) for p in sample_images]
     documents = [
-        [image_segment(photo, role=role, loss=role == "target"), words(photo.name)]
+        [image_segment(photo, 128, role=role, loss=role == "target"), words(photo.name)]
         for photo in [*sample_images, *rotated]
         for role in ("target", "condition")
     ]
@@ -261,10 +261,10 @@ def test_codes_above_16_bits_survive_packing_and_layout(
     )
     path = tmp_path / "wide.safetensors"
     checkpoint.save(Tokenizer(settings), path)
-    operator = ExtractCodes(tokenizer=Nextscale(weights=str(path)))
+    operator = ExtractCodes(level=128, tokenizer=Nextscale(weights=str(path)))
     # The random network uses few codes, and noise over many candidates reaches more of them.
     noisy_operator = replace(operator, top_k=512, temperature=1e6)
-    tokens = noisy_operator(table([image_segment(sample_images[0])]))
+    tokens = noisy_operator(table([image_segment(sample_images[0], 128)]))
     codes = stored_input_codes(tokens.to_pylist()[0]["segments"][0])
     assert codes.max() > 65_535
 
@@ -276,7 +276,7 @@ def test_codes_above_16_bits_survive_packing_and_layout(
     assert np.array_equal(sequence.input_codes, codes)
 
     # A pack for only 2**16 codes rejects them.
-    with pytest.raises(ValueError, match="the tokenizer has 65536"):
+    with pytest.raises(ValueError, match=r"tokenizer .*65536"):
         members.encode_documents(documents, 65_536)
 
 

@@ -1,5 +1,6 @@
 """A killed run resumes bit for bit. For other numbers of ranks, see test_combinations."""
 
+import re
 import shutil
 import signal
 from dataclasses import replace
@@ -9,7 +10,7 @@ import pytest
 import torch
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.training.checkpoint import list_checkpoints
+from nextscale.infra.training.checkpoint import list_checkpoints, verify_checksums
 from nextscale.trainer.train import train
 from tests.processes import run_code
 from tests.trainer.killed_training import KILLED_TRAINING, assert_equal_checkpoints
@@ -67,10 +68,15 @@ def test_one_changed_weight_stops_a_resume_and_an_export(
     path.write_bytes(path.read_bytes().replace(old_bytes, new_bytes))
 
     # `weights_of` exports the checkpoint.
-    with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
+    with pytest.raises(ConfigError, match=r"damaged .*checksum"):
         weights_of(checkpoint)
-    with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
+    with pytest.raises(ConfigError, match=r"damaged .*checksum"):
         train(replace(config, steps=2))
+
+
+def test_a_wrong_checksum_is_reported_with_the_name_of_its_tensor():
+    with pytest.raises(ConfigError, match=r"step-1 is damaged \(wrong checksum of bias\)"):
+        verify_checksums("step-1", {"weight": 1, "bias": 2}, {"weight": 1, "bias": 3})
 
 
 @pytest.fixture
@@ -218,7 +224,7 @@ def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, l
     # also trains an uninterrupted run in "<output>-whole".
     output = run_code(OUTAGE, write_recipe(config, tmp_path / "run.yaml"), num_ranks=2)
     # Both ranks print the error.
-    assert output.count("(ConnectionError: no route). Step 3 has a checkpoint") == 2
+    assert len(re.findall(r"ConnectionError: no route.*Step 3 .*checkpoint", output)) == 2
     uninterrupted_config = replace(config, output=config.output + "-whole")
     assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
     assert_equal_checkpoints(

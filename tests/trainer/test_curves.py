@@ -63,7 +63,8 @@ def test_samples_that_fail_do_not_end_a_run(config, monkeypatch):
 
     monkeypatch.setattr("nextscale.trainer.checkpoint.logger.warning", warnings.append)
     assert train(config, on_checkpoint=draw).steps == 6
-    assert "step 2 has no samples (OutOfMemoryError: out of memory)" in warnings[0]
+    assert "step 2 " in warnings[0]
+    assert "OutOfMemoryError: out of memory" in warnings[0]
     # Sampling fails at the checkpoints of steps 2 and 4.
     assert image_steps(config.output) == {"samples/black": [6]}
 

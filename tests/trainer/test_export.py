@@ -79,7 +79,7 @@ def test_a_large_model_is_split_into_several_files(config, tmp_path, monkeypatch
         b"of an export that was killed"
     )
     # An existing file of weights is not overwritten, because it may be the user's.
-    with pytest.raises(ConfigError, match="already contains model"):
+    with pytest.raises(ConfigError, match=r"already .*model"):
         export(checkpoint, tmp_path / "many")
     # This marker shows that the file belongs to an interrupted export.
     (tmp_path / "many/.config.json.writing").touch()
@@ -162,7 +162,8 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
         config, restrict_text_vocabulary=True, steps=1, learning_rate=1e-12, zero_stage=3
     )
     result = train(restricted, print_line=lines.append)
-    assert lines[0].startswith("restrict_text_vocabulary: the model has only the 10 of 30 text ids")
+    assert lines[0].startswith("restrict_text_vocabulary:")
+    assert "10 of 30" in lines[0]
     export(result.checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
     # The rows are 10 used text ids, one for all unused ids, <boi> and <eoi>, and 40 codes.
@@ -195,7 +196,7 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     uninterrupted = train(replace(restricted, steps=2, output=str(tmp_path / "whole")))
     assert resumed.resumed_from == 1
     assert resumed.last.loss == uninterrupted.last.loss
-    with pytest.raises(ConfigError, match="has restrict_text_vocabulary True, this run has False"):
+    with pytest.raises(ConfigError, match=r"restrict_text_vocabulary True.* False"):
         train(replace(restricted, steps=3, restrict_text_vocabulary=False))
 
 

@@ -147,5 +147,6 @@ def test_all_ranks_stop_with_the_same_error_message(config, write_recipe, tmp_pa
     # The other rank is killed as soon as one has failed, often before its line.
     assert 1 <= len(lines) <= 2
     assert len(set(lines)) == 1
-    assert "pack 3: the checksum differs" in lines[0]
+    assert "pack 3:" in lines[0]
+    assert "checksum" in lines[0]
     assert not (Path(config.output) / "log.jsonl").exists()

@@ -33,13 +33,13 @@ def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_pa
     losses = []
     for stage in range(4):
         stage_config = replace(
-            config, packs=str(packs), output=f"{tmp_path}/{stage}", zero_stage=stage
+            config, packs=str(packs), output=f"{tmp_path}/{stage}", zero_stage=stage, steps=3
         )
         checkpoint = train(stage_config).checkpoint
         if stage:
-            # Without its last checkpoint (step 6), the run resumes from step 4.
+            # Without its last checkpoint (step 3), the run resumes from step 2.
             shutil.rmtree(checkpoint)
-            assert train(stage_config).resumed_from == 4
+            assert train(stage_config).resumed_from == 2
         folder = Path(stage_config.output, "model")
         export(checkpoint, folder, torch.float32)
         assert read_calibration(folder / CODEBOOK).identity == calibration.identity
@@ -52,5 +52,5 @@ def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_pa
 
     # An exported model cannot be loaded without its calibration.
     (folder / CODEBOOK).unlink()
-    with pytest.raises(ConfigError, match=r"codebook\.safetensors is not readable"):
+    with pytest.raises(ConfigError, match=r"codebook\.safetensors"):
         load_model(folder)

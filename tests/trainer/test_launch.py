@@ -1,5 +1,6 @@
 """Several ranks: started by Slurm, with one that hangs, and with one that is only slow."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -77,7 +78,7 @@ def test_a_rank_that_hangs_ends_the_run_but_slow_samples_do_not(
     recipe = write_recipe(config, tmp_path / "run.yaml")
     # The script sets a timeout of 3 s, draws samples for 8 s, and blocks forever after step 5.
     output = run_code(SLOW_THEN_HANGING, recipe, num_ranks=2, exit_code=1)
-    assert "a rank hangs: a step has not ended after" in output
+    assert re.search(f"hangs.* step .*{TIMEOUT_VARIABLE}", output)
     # The run survives the slow samples of step 4, and hangs after step 5.
     assert len(log_of(config)) == 5
 

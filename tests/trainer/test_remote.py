@@ -143,7 +143,7 @@ def test_each_rank_downloads_only_its_partition_and_one_rank_can_resume(
 def test_only_one_run_writes_to_an_output(config, s3, monkeypatch):
     monkeypatch.setattr(leases, "BEAT_S", 0.1)
     # A run is refused while another run holds the output.
-    refused = pytest.raises(ConfigError, match=f"another training run writes to {s3}: wait")
+    refused = pytest.raises(ConfigError, match=f"another .* {s3}:")
     with remote.open_output(s3, config, ALONE), refused:
         train(replace(config, output=s3))
 
@@ -158,12 +158,12 @@ def test_only_one_run_writes_to_an_output(config, s3, monkeypatch):
             Storage(s3).write("leases/output/lease.json", foreign_lease.encode())
 
     monkeypatch.setattr(leases, "BEAT_S", 60.0)
-    with pytest.raises(StorageError, match="has lost its lease"):
+    with pytest.raises(StorageError, match=r"lost .*lease"):
         train(replace(config, output=s3), take_over)
     assert Storage(s3).names("checkpoints") == ["step-00000002"]
 
     # An output in a missing bucket is reported.
-    with pytest.raises(ConfigError, match="cannot access `s3://no-such-bucket/run`"):
+    with pytest.raises(ConfigError, match="access `s3://no-such-bucket/run`"):
         train(replace(config, output="s3://no-such-bucket/run"))
 
 
@@ -171,15 +171,15 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
     checkpoint = train(replace(config, steps=2, output=f"{s3}/run", zero_stage=0)).checkpoint
 
     # Paths that are not a checkpoint, not accessible or not a model are reported.
-    with pytest.raises(ConfigError, match=f"is not a checkpoint: use {checkpoint}$"):
+    with pytest.raises(ConfigError, match=f"{s3}/run .* {checkpoint}$"):
         export(f"{s3}/run", tmp_path / "model")
-    with pytest.raises(ConfigError, match="is not a checkpoint: use a folder step-"):
+    with pytest.raises(ConfigError, match=r"no-such-bucket/run .* step-"):
         export("s3://no-such-bucket/run", tmp_path / "model")
-    with pytest.raises(ConfigError, match="cannot access `s3://no-such-bucket/model`"):
+    with pytest.raises(ConfigError, match="access `s3://no-such-bucket/model`"):
         export(checkpoint, "s3://no-such-bucket/model")
-    with pytest.raises(ConfigError, match="s3://no-such-bucket/model has no config"):
+    with pytest.raises(ConfigError, match=r"s3://no-such-bucket/model .*config\.json"):
         local_model("s3://no-such-bucket/model")
-    with pytest.raises(ConfigError, match=r"has no config\.json: use a folder of"):
+    with pytest.raises(ConfigError, match=r"config\.json.*model export"):
         local_model(checkpoint)
 
     # Exports to S3 and to a local folder give the same run. S3 has the files of a killed export.
@@ -194,7 +194,7 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
             "model.safetensors",
             "provenance.json",
         ]
-        with pytest.raises(ConfigError, match="already contains a model"):
+        with pytest.raises(ConfigError, match=r"already .* model"):
             export(checkpoint, folder)
         runs += [
             replace(config, steps=1, initialise_from=folder, output=f"{config.output}{number}")

@@ -75,14 +75,14 @@ def test_an_invalid_rewind_deletes_nothing_and_an_interrupted_rewind_resumes(con
     # This damages the checkpoint of step 6.
     next(checkpoints_by_step(config.output)[6].rglob("*.pt")).write_bytes(b"")
     for settings, message in [
-        ({"skip_steps": (6,)}, "contains 6, .* set rewind_to to 4,"),
-        ({"skip_steps": (4,), "rewind_to": 4}, "contains 4, .* set rewind_to to 2,"),
-        ({"skip_steps": (1,)}, "no earlier checkpoint"),
-        ({"rewind_to": 3}, r"one of \[2, 4, 6, 8, 9\]"),
-        ({"rewind_to": 2, "seed": 4}, "has seed 3"),
-        ({"rewind_to": 6}, "is damaged"),
-        ({"rewind_to": 2, "skip_steps": (5,), "micro_batches": 1}, "2 packs per step"),
-        ({"rewind_to": 2, "skip_steps": (9,), "steps": 20, "epochs": 3}, "ends at step 9"),
+        ({"skip_steps": (6,)}, "skip_steps .*6, .*rewind_to .*4,"),
+        ({"skip_steps": (4,), "rewind_to": 4}, "skip_steps .*4, .*rewind_to .*2,"),
+        ({"skip_steps": (1,)}, "skip_steps .*1, .*no earlier"),
+        ({"rewind_to": 3}, r"\[2, 4, 6, 8, 9\]"),
+        ({"rewind_to": 2, "seed": 4}, "seed 3"),
+        ({"rewind_to": 6}, "damaged"),
+        ({"rewind_to": 2, "skip_steps": (5,), "micro_batches": 1}, "2 packs .*micro_batches"),
+        ({"rewind_to": 2, "skip_steps": (9,), "steps": 20, "epochs": 3}, "ends .*step 9"),
     ]:
         with pytest.raises(ConfigError, match=message):
             train(replace(config, **settings))

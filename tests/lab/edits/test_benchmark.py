@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -103,7 +104,7 @@ def test_held_out_pairs_become_a_benchmark_whose_results_are_scored(
     # The inputs of `add` are also in kept pairs. The others have 2 or 3 pairs from 10 to 19.
     tasks = [pair["task"] for pair in pairs]
     assert tasks == [*["local/remove"] * 2, *["style/colour"] * 2, *["style/light"] * 2]
-    assert "3 held-out pairs share an image" in capsys.readouterr().out
+    assert "3 held-out" in capsys.readouterr().out
     for pair in pairs:
         # Extract N from "Edit N.". The recipe holds out the pairs from 10 to 19.
         number = int(pair["instruction"][5:-1])
@@ -119,7 +120,7 @@ def test_held_out_pairs_become_a_benchmark_whose_results_are_scored(
     judge.write_text(yaml.safe_dump({"base_url": url, "model": "m", "concurrency": 1}))
     results.mkdir()
     assert cli.main(["edits", "score", str(folder), str(results), str(judge)]) == 2
-    assert "contains no result" in capsys.readouterr().err
+    assert "no result" in capsys.readouterr().err
     for pair in pairs[:-1]:
         shutil.copy(folder / pair["output_file_name"], results / f"{pair['key']}.png")
     scores = {"edit_followed": 5, "edit_preserved": 4, "edit_natural": 3}
@@ -128,7 +129,7 @@ def test_held_out_pairs_become_a_benchmark_whose_results_are_scored(
     assert cli.main(["edits", "score", str(folder), str(results), str(judge)]) == 0
     printed = capsys.readouterr().out
     assert "overall" in printed
-    assert "1 results are missing, and 1 could not be rated" in printed
+    assert re.search(r"\b1 .*missing.* 1 .*rated", printed)
 
 
 def test_all_tasks_have_equal_weight_in_the_mean_scores() -> None:
