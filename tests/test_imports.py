@@ -37,13 +37,19 @@ def module_name(path: Path) -> str:
 
 
 @cache
+def import_statements(path: Path) -> list[ast.Import | ast.ImportFrom]:
+    nodes = ast.walk(parse_module(path))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
+@cache
 def imported(path: Path) -> set[str]:
     """Return all modules that a file imports, at the top or in functions."""
     names = set()
-    for node in ast.walk(parse_module(path)):
+    for node in import_statements(path):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
+        else:
             assert node.level == 0, f"{path}: replace the relative import"
             names |= {f"{node.module}.{alias.name}" for alias in node.names}
     wrong = {name for name in names if name.partition(".")[0] in MAY_IMPORT}
@@ -114,39 +120,46 @@ def test_operators_are_imported_without_torch() -> None:
     assert not loaded_packages(f"import {names}") & {"torch", "ray", "transformers"}
 
 
-@pytest.mark.integration
-def test_only_pipelines_the_lab_and_the_cluster_module_import_ray() -> None:
-    names = [
-        module_name(path)
-        for path in PRODUCT
-        if path.relative_to(ROOT).parts[0] not in ("pipelines", "lab")
-        and path.stem != "__init__"
-        and path != ROOT / "infra/cluster.py"
-    ]
-    assert "ray" not in loaded_packages(f"import {', '.join(names)}")
+def checked_imports(paths: list[Path]) -> list[str]:
+    """Return lines of code that import these modules, and fail if they change global state.
 
-
-@pytest.mark.integration
-@pytest.mark.promise
-def test_importing_nextscale_does_not_change_global_state() -> None:
-    """Other libraries are imported before the snapshot, because their effects are not ours."""
+    Other libraries are imported before the snapshot, because their effects are not ours.
+    """
     libraries = {
         ast.unparse(node)
-        for path in PRODUCT
+        for path in paths
         for node in parse_module(path).body
         if isinstance(node, ast.Import | ast.ImportFrom)
     }
-    lines = [
+    return [
         *sorted(line for line in libraries if "nextscale" not in line and "__future__" not in line),
         "from tests.host_state import changes, cv2, snapshot",
         # An unusual number of threads reveals an import that sets this number.
         "cv2.setNumThreads(3)",
         "before = snapshot()",
-        *(f"import {module_name(path).removesuffix('.__init__')}" for path in PRODUCT),
+        *(f"import {module_name(path).removesuffix('.__init__')}" for path in paths),
+        "assert not changes(before), changes(before)",
+    ]
+
+
+@pytest.mark.integration
+@pytest.mark.promise
+def test_importing_nextscale_does_not_change_global_state() -> None:
+    """The same process checks that only pipelines, the lab and the cluster module import Ray."""
+    without_ray = [
+        path
+        for path in PRODUCT
+        if path.relative_to(ROOT).parts[0] not in ("pipelines", "lab")
+        and path != ROOT / "infra/cluster.py"
+    ]
+    lines = [
+        *checked_imports(without_ray),
+        "assert 'ray' not in sys.modules",
+        *checked_imports(PRODUCT),
         "from nextscale import *",
         "assert not changes(before), changes(before)",
     ]
-    # This fails if the assertion in the other process fails.
+    # This fails if an assertion in the other process fails.
     loaded_packages("\n".join(lines))
 
 
@@ -228,10 +241,10 @@ def imports_of(package: str) -> dict[str, set[str]]:
     graph: dict[str, set[str]] = {}
     for module, path in modules.items():
         imported_names = set()
-        for node in ast.walk(parse_module(path)):
+        for node in import_statements(path):
             if isinstance(node, ast.Import):
                 imported_names |= {alias.name for alias in node.names}
-            elif isinstance(node, ast.ImportFrom):
+            else:
                 names = {f"{node.module}.{alias.name}" for alias in node.names}
                 imported_names |= {name if name in modules else str(node.module) for name in names}
         graph[module] = imported_names & modules.keys()
