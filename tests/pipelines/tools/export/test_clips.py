@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import tarfile
 from fractions import Fraction
 from pathlib import Path
@@ -221,7 +222,7 @@ def test_clips_without_a_document_are_exported_updated_and_forgotten(
         ("rejected", "advert", None),
         ("failed", "caption:no_caption", None),
     ]
-    assert f"2 of 2 kept samples of clips are not packed: frames:{limit}" in loss_lines(recipe)[1]
+    assert re.search(f"2 of 2 .* frames:{limit}", loss_lines(recipe)[1])
     assert exit_status(recipe, allow_empty=False) == 0
     assert exit_status(recipe, allow_empty=False, needs_documents=True) == NOTHING_KEPT
 

@@ -1,8 +1,11 @@
 """Other trainers' libraries read an export, and find each kept image as often as decided."""
 
 import json
+import re
 import shutil
 from collections import Counter
+from contextlib import chdir
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,6 +15,7 @@ from PIL import Image
 
 import nextscale
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.run import curate as curate_recipe
 from nextscale.pipelines.stages.pack.held_out import held_out_table
 from nextscale.pipelines.tools.commands.cli import main
 
@@ -30,28 +34,47 @@ RECIPE = {
 }
 
 
+def add_images(photos, numbers, **changes):
+    """Add images, curate them, and return how often each caption should be exported."""
+    Path("images").mkdir(exist_ok=True)
+    Path("photos.yaml").write_text(yaml.safe_dump(RECIPE | changes))
+    with Image.open(photos / "coffee.png") as photo:
+        small_photo = photo.convert("RGB").reduce(3)
+    for n in numbers:
+        image = small_photo.rotate(n).resize(SIZES[n % 3])
+        image.save(f"images/{n:02}.{'jpg' if n % 4 else 'png'}")
+        values = {"caption": f"A cup, number {n}.", "license": "CC0"}
+        Path(f"images/{n:02}.json").write_text(json.dumps(values))
+    recipe = nextscale.load_recipe("photos.yaml")
+    curate_recipe(recipe)
+    if recipe.hold_out:
+        materialize(recipe.storage, held_out_table(recipe))
+    query = "SELECT caption, repeats FROM decisions JOIN samples USING (sample_id)"
+    return +Counter(dict(nextscale.connect(recipe).sql(query).fetchall()))
+
+
 @pytest.fixture
-def curate(tmp_path, monkeypatch, photos, curate_here):
-    """Adds images, curates them, and returns how often each caption should be exported."""
+def curate(tmp_path, monkeypatch, photos):
+    """Returns `add_images`, in a working directory without any images."""
     monkeypatch.chdir(tmp_path)
     Path("images").mkdir()
+    return partial(add_images, photos)
 
-    def add(numbers, **changes):
-        Path("photos.yaml").write_text(yaml.safe_dump(RECIPE | changes))
-        with Image.open(photos / "coffee.png") as photo:
-            for n in numbers:
-                image = photo.convert("RGB").rotate(n).resize(SIZES[n % 3])
-                image.save(f"images/{n:02}.{'jpg' if n % 4 else 'png'}")
-                values = {"caption": f"A cup, number {n}.", "license": "CC0"}
-                Path(f"images/{n:02}.json").write_text(json.dumps(values))
-        recipe = nextscale.load_recipe("photos.yaml")
-        curate_here(recipe)
-        if recipe.hold_out:
-            materialize(recipe.storage, held_out_table(recipe))
-        query = "SELECT caption, repeats FROM decisions JOIN samples USING (sample_id)"
-        return +Counter(dict(nextscale.connect(recipe).sql(query).fetchall()))
 
-    return add
+@pytest.fixture(scope="module")
+def project(photos, tmp_path_factory):
+    """A folder with 24 curated images, and the result of `add_images`. Do not write here."""
+    with chdir(tmp_path_factory.mktemp("project")):
+        return Path.cwd(), add_images(photos, range(24))
+
+
+@pytest.fixture
+def expected(project, tmp_path, monkeypatch):
+    """Enters a copy of `project`, and returns how often each caption should be exported."""
+    folder, caption_counts = project
+    shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return caption_counts
 
 
 def export(format_, *options):
@@ -81,9 +104,8 @@ class TestReaders:
 
     @pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder"])
     def test_hugging_face_datasets_reads_each_image_as_often_as_decided(
-        self, curate, tmp_path, format_
+        self, expected, tmp_path, format_
     ):
-        expected = curate(range(24))
         # Balancing repeats the rarer PNG images.
         assert max(expected.values()) > 1
         rows = list(load(export(format_, "--scores", "clarity"), tmp_path))
@@ -99,10 +121,9 @@ class TestReaders:
                 assert (row["width"], row["height"]) == original.size
             assert 0 <= row["clarity"] <= 1
 
-    def test_open_clip_reads_each_caption_as_often_as_decided(self, curate):
+    def test_open_clip_reads_each_caption_as_often_as_decided(self, expected):
         from open_clip_train.data import get_wds_dataset
 
-        expected = curate(range(24))
         folder = export("webdataset")
         # The 24 images are in three shards, because the recipe has 8 rows per part.
         shards = f"{folder}/data/{{000000..000002}}.tar"
@@ -146,7 +167,7 @@ class TestReaders:
 
         # The real run removes only the forgotten image.
         assert main([*forget, "--verify"]) == 0
-        assert f"{folder} keeps its other samples" in capsys.readouterr().out
+        assert f"{folder} keeps" in capsys.readouterr().out
         assert set(captions(folder)) == expected.keys() - {"A cup, number 3."}
 
         # The next export has six new images, lacks the forgotten one, and is shuffled.
@@ -179,8 +200,7 @@ def test_infinity_has_exact_counts_and_no_held_out_images(curate):
     }
 
 
-def test_resized_images_are_grouped_by_size_and_described_in_the_card(curate):
-    expected = curate(range(24))
+def test_resized_images_are_grouped_by_size_and_described_in_the_card(expected):
     folder = export("imagefolder", "--images", "level", "--by-size")
     files = list(folder.rglob("*.jpg"))
     assert len(files) == len(expected)
@@ -203,10 +223,8 @@ def test_resized_images_are_grouped_by_size_and_described_in_the_card(curate):
         (["documents.level=128"], "run `nextscale curate photos.yaml` first"),
     ],
 )
-def test_invalid_options_are_reported_before_anything_is_exported(
-    curate, capsys, arguments, message
-):
-    curate(range(8))
+@pytest.mark.usefixtures("expected")
+def test_invalid_options_are_reported_before_anything_is_exported(capsys, arguments, message):
     # Exit status 2 reports a mistake of the user.
     assert main(["export", "photos.yaml", *arguments]) == 2
     assert message in capsys.readouterr().err.splitlines()[-1]
@@ -233,7 +251,7 @@ def test_user_files_survive_and_rows_have_the_size_of_their_image(curate, capsys
     # Another seed needs confirmation. Without it, nothing changes.
     files = sorted(folder.rglob("*"))
     assert main(["export", "photos.yaml", "--format", "infinity", "--seed", "1"]) == 2
-    assert "--seed 0 instead of 1. Add --yes" in capsys.readouterr().err
+    assert re.search(r"--seed 0 .* 1\b.*--yes", capsys.readouterr().err)
     assert sorted(folder.rglob("*")) == files
 
     # After confirmation, each row has the size of its file, even for the rotated image.

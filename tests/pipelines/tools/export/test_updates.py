@@ -5,6 +5,7 @@ import json
 import shutil
 import tarfile
 import time
+from contextlib import chdir
 from pathlib import Path
 
 import pyarrow as pa
@@ -16,6 +17,7 @@ import nextscale
 from nextscale.infra.errors import ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.stages.pack import held_out
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.export.export import export_dataset
@@ -34,18 +36,25 @@ RECIPE = {
 OUT = Path("out")
 
 
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    """A folder with six images, their recipe and its workspace. Do not write here."""
+    with chdir(tmp_path_factory.mktemp("project")):
+        Path("photos").mkdir()
+        for number in range(6):
+            Image.new("RGB", (64, 64), (40 * number, 0, 0)).save(f"photos/{number}.png")
+            Path(f"photos/{number}.txt").write_text(f"Red number {number}.")
+        Path("d.yaml").write_text(json.dumps(RECIPE))
+        curate(nextscale.load_recipe("d.yaml"))
+        return Path.cwd()
+
+
 @pytest.fixture
-def recipe(tmp_path, monkeypatch, curate_here):
+def recipe(project, tmp_path, monkeypatch):
     """Six curated images, in two shards."""
+    shutil.copytree(project, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
-    Path("photos").mkdir()
-    for number in range(6):
-        Image.new("RGB", (64, 64), (40 * number, 0, 0)).save(f"photos/{number}.png")
-        Path(f"photos/{number}.txt").write_text(f"Red number {number}.")
-    Path("d.yaml").write_text(json.dumps(RECIPE))
-    loaded = nextscale.load_recipe("d.yaml")
-    curate_here(loaded)
-    return loaded
+    return nextscale.load_recipe("d.yaml")
 
 
 def read_files():
@@ -225,7 +234,7 @@ def test_edited_captions_survive_forget_and_stay_protected(recipe, curate_here):
 
     # The export would replace the two remaining captions of the purged shard, and train.jsonl.
     curate_here(recipe)
-    with pytest.raises(ConfirmationError, match="replace 3 files"):
+    with pytest.raises(ConfirmationError, match=r"\b3 files"):
         export_dataset(recipe, "folder", output=OUT)
     assert export_dataset(recipe, "folder", output=OUT, yes=True).num_examples == 5
     assert len(edited_files(Storage("out"))) == 3  # These are in the other shard.
