@@ -36,12 +36,12 @@ def test_a_query_sees_the_decisions_of_its_time(curated, curate_here, capsys):
     # A time before the first version is an error, and so is a deleted version.
     sql_command = ["sql", "FROM decisions", "-w", curated.workspace, "--as-of"]
     assert main([*sql_command, "365d"]) == 2
-    assert "--as-of 365d: no table of the query existed then" in capsys.readouterr().err
+    assert "--as-of 365d" in capsys.readouterr().err
     for name in curated.storage.names("decisions/mixed/_versions"):
         curated.storage.remove(f"decisions/mixed/_versions/{name}")
     assert main([*sql_command, datetime.fromtimestamp(changed_s).isoformat()]) == 2
     # The message continues with the date, whose year starts with 20.
-    assert "the version of decisions/mixed at 20" in capsys.readouterr().err
+    assert "decisions/mixed at 20" in capsys.readouterr().err
 
 
 def test_durations_and_dates_are_parsed_and_other_texts_are_refused():

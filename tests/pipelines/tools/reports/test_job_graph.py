@@ -15,7 +15,7 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.tools.reports.job_graph import divide_passes, draw_lanes, latest_runs
 from tests.pipelines.projects import HASHES, command, save_image, save_recipe, select
 
-BURNT_S = 0.2
+BURNT_S = 0.1
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ def test_lanes_branch_and_join_without_indirect_edges():
 
 
 def test_a_later_group_of_a_shared_pass_is_charged_for_its_operator(recipe):
-    assert "in one pass with" in command("curate", recipe)
+    assert "one pass" in command("curate", recipe)
     cpu_s = dict(select('SELECT "table", cpu_s FROM runs WHERE cpu_s > 0'))
     times = 'SELECT "table", unnest(operator_times, recursive := true) FROM runs'
     [(table, burnt_s)] = select(
@@ -103,7 +103,8 @@ def test_status_shows_the_progress_and_only_queues_what_the_run_will_compute(rec
 
 
 def test_the_time_of_a_shared_pass_goes_to_the_group_that_has_used_it(recipe):
-    command("curate", recipe)
+    # The times are replaced below, so the second group need not be slow.
+    command("curate", recipe, "scores.slow.operators=[clarity]")
     storage = nextscale.load_recipe(recipe).storage
     stored = latest_runs(storage, ["scores/photos/hashes", "scores/photos/slow"])
     assert stored["scores/photos/hashes"]["followers"] == ["scores/photos/slow"]

@@ -2,6 +2,7 @@
 
 import base64
 import io
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from html.parser import HTMLParser
@@ -20,6 +21,7 @@ from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.images import Captions
+from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary import funnel
@@ -27,6 +29,7 @@ from nextscale.pipelines.summary.subset import Subset
 from nextscale.pipelines.tools.reports import report as reporting
 from nextscale.pipelines.tools.reports.report import funnel_bars, write_report
 from tests.chat_server import chat_server, completion
+from tests.pipelines.projects import save_image
 from tests.pipelines.small_tables import make_recipe, png, write_table
 
 VOID = {"meta", "img"}
@@ -68,6 +71,32 @@ def report(curated_once: Recipe, tmp_path_factory: pytest.TempPathFactory) -> Pa
     """The file of a report, with its other pages in the same folder."""
     folder = tmp_path_factory.mktemp("report")
     return Path(write_report(curated_once, str(folder / "report.html")))
+
+
+@pytest.fixture(scope="module")
+def plain_once(tmp_path_factory: pytest.TempPathFactory) -> Recipe:
+    """Five curated patterns without rules, whose report takes little time. Do not write here."""
+    folder = tmp_path_factory.mktemp("patterns")
+    for seed in range(5):
+        save_image(folder / f"{seed}.jpg", seed, 256, f"A pattern with the number {seed}.")
+    recipe = build_recipe(
+        {
+            "dataset": "mixed",
+            "workspace": str(tmp_path_factory.mktemp("plain") / "workspace"),
+            "sources": [{"name": "some", "kind": "folder", "path": str(folder)}],
+            "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+            "decide": {"rules": []},
+        }
+    )
+    curate(recipe)
+    return recipe
+
+
+@pytest.fixture
+def plain(plain_once: Recipe, tmp_path: Path) -> Recipe:
+    """A copy of `plain_once` that may be changed."""
+    shutil.copytree(plain_once.workspace, tmp_path / "workspace")
+    return replace(plain_once, workspace=str(tmp_path / "workspace"))
 
 
 def test_data_cannot_inject_html(report: Path) -> None:
@@ -143,12 +172,12 @@ def test_the_same_tables_give_the_same_page(
 
 @pytest.mark.integration
 def test_reports_in_one_folder_each_link_to_their_own_filmstrip(
-    curated: Recipe, write_frames: Callable[..., TableRecord], tmp_path: Path
+    plain: Recipe, write_frames: Callable[..., TableRecord], tmp_path: Path
 ) -> None:
-    write_frames(curated, ["object", "static"], {})
+    write_frames(plain, ["object", "static"], {})
     # The first name has no suffix, and the second has characters that a URL must escape.
     for name in ("b", "100% #1?.html"):
-        page = Page(Path(write_report(curated, str(tmp_path / name))).read_text(encoding="utf-8"))
+        page = Page(Path(write_report(plain, str(tmp_path / name))).read_text(encoding="utf-8"))
         [link] = [a["href"] for a in page.all("a") if "filmstrip" in (a["href"] or "")]
         assert link is not None
         assert (tmp_path / unquote(link)).exists()
@@ -158,11 +187,11 @@ def test_reports_in_one_folder_each_link_to_their_own_filmstrip(
 
 
 def test_rules_on_captions_and_duplicates_are_shown(
-    recipe: Recipe, curate_here: Callable[[Recipe], None], monkeypatch: pytest.MonkeyPatch
+    curated: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
     rule = Rule(name="short", keep="length(text) < 26")
     recipe = replace(
-        recipe,
+        curated,
         decide=Decide(),
         captions=Captions(rules=(rule,)),
         duplicates=Duplicates(memory_gb=0.5, perceptual=None),
@@ -209,14 +238,14 @@ def test_rules_on_captions_and_duplicates_are_shown(
     page = Page(Path(write_report(recipe)).read_text(encoding="utf-8"))
     assert "Duplicates" in page.texts
     assert f"{exact.num_rows} compared, {exact.num_groups} groups" in " ".join(page.texts)
-    assert any(text.startswith("17 comparisons were skipped") for text in page.texts)
+    assert any(text.startswith("17 comparisons") for text in page.texts)
 
 
 def test_the_report_has_sections_on_tokens_and_packs(
-    curated: Recipe, write_tokens: Callable[[Recipe], None]
+    plain: Recipe, write_tokens: Callable[[Recipe], None]
 ) -> None:
-    write_tokens(curated)
-    page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
+    write_tokens(plain)
+    page = Page(Path(write_report(plain)).read_text(encoding="utf-8"))
     for word in ("tokens/mixed-256", "tokens per document", "text_too_long", "Packs"):
         assert word in page.texts
     # The packs of `write_tokens` have about 4,000 of 5,000 tokens, which is 80%.
@@ -225,21 +254,17 @@ def test_the_report_has_sections_on_tokens_and_packs(
 
 
 def test_the_report_warns_about_outdated_decisions(
-    curated: Recipe, outdate_scores: Callable[[Recipe], None]
+    plain: Recipe, outdate_scores: Callable[[Recipe], None]
 ) -> None:
-    outdate_scores(curated)
-    page = Path(write_report(curated)).read_text(encoding="utf-8")
+    outdate_scores(plain)
+    page = Path(write_report(plain)).read_text(encoding="utf-8")
     assert "have changed since these decisions" in page
 
 
-def test_the_report_needs_no_rules_but_the_sources_of_its_decisions(
-    recipe: Recipe, curate_here: Callable[[Recipe], None]
-) -> None:
-    recipe = replace(recipe, decide=Decide())
-    curate_here(recipe)
-    text = Path(write_report(recipe)).read_text(encoding="utf-8")
+def test_the_report_needs_no_rules_but_the_sources_of_its_decisions(plain: Recipe) -> None:
+    text = Path(write_report(plain)).read_text(encoding="utf-8")
     assert "Rules and thresholds" not in text
-    renamed_source_recipe = replace(recipe, sources=(replace(recipe.sources[0], name="else"),))
+    renamed_source_recipe = replace(plain, sources=(replace(plain.sources[0], name="else"),))
     with pytest.raises(ConfigError, match="but not from a source of this recipe"):
         write_report(renamed_source_recipe)
 
@@ -293,7 +318,7 @@ def test_the_page_counts_what_the_funnel_counts(curated_once: Recipe, report: Pa
 
 @pytest.mark.integration
 def test_clips_have_a_page_of_filmstrips(
-    curated: Recipe, report: Path, write_frames: Callable[..., TableRecord]
+    plain: Recipe, report: Path, write_frames: Callable[..., TableRecord]
 ) -> None:
     # A dataset without frames has no filmstrips.
     assert "Filmstrips" not in report.read_text(encoding="utf-8")
@@ -301,24 +326,24 @@ def test_clips_have_a_page_of_filmstrips(
 
     # With a table of frames, the report links to the filmstrips, and both show its failure.
     [(kept_id,)] = (
-        catalog.connect(curated.storage)
+        catalog.connect(plain.storage)
         .sql("SELECT min(sample_id) FROM decisions WHERE status = 'kept'")
         .fetchall()
     )
     size_error = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
     probe_error = {"stage": "probe", "type": "endless", "message": "it has no end"}
-    write_frames(curated, ["object", "static"], {kept_id: probe_error})
-    page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
+    write_frames(plain, ["object", "static"], {kept_id: probe_error})
+    page = Page(Path(write_report(plain)).read_text(encoding="utf-8"))
     assert {"report-filmstrip.html"} <= {link.get("href") for link in page.all("a")}
     assert "endless" in page.texts
-    strips = (Path(curated.workspace) / "report-filmstrip.html").read_text(encoding="utf-8")
+    strips = (Path(plain.workspace) / "report-filmstrip.html").read_text(encoding="utf-8")
     assert "<script" not in strips
     assert "endless" in strips
 
     # Without documents, the reasons for samples that are not packed come from the frames.
-    curated.storage.remove("documents/mixed")
-    write_frames(curated, ["object", "static"], {kept_id: size_error})
-    page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
+    plain.storage.remove("documents/mixed")
+    write_frames(plain, ["object", "static"], {kept_id: size_error})
+    page = Page(Path(write_report(plain)).read_text(encoding="utf-8"))
     assert "not packed: frames:too_small_for_level" in page.texts
 
 

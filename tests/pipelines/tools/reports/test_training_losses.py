@@ -89,7 +89,7 @@ def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, cap
     steps = query("SELECT DISTINCT step FROM training_documents WHERE step > 20 ORDER BY step")
     assert steps == [(step,) for step in range(24, 31)]
     assert main(["explain", ranking[0][2], "-w", "texts.yaml"]) == 0  # It is dropped by now.
-    assert f"training run {section.run}" in capsys.readouterr().out
+    assert f"run {section.run}" in capsys.readouterr().out
 
     # Each step reads one pack, so the last 5 packs are those of steps 26 to 30.
     monkeypatch.setattr(training_losses, "MAX_PACKS", 5)

@@ -169,9 +169,9 @@ def test_the_report_warns_about_outdated_decisions(
 
 
 def test_the_report_has_no_table_of_topics_without_balancing(
-    recipe: Recipe, curate_here: Callable[[Recipe], None]
+    curated: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
-    recipe = replace(recipe, decide=Decide())
+    recipe = replace(curated, decide=Decide())
     curate_here(recipe)
     text = "\n".join(what_if_lines(recipe, ["width > 100"]))
     # "passed now" is a column heading in the table of topics.

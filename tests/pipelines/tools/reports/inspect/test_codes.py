@@ -27,8 +27,10 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
 from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.tools.commands.cli import main
@@ -50,7 +52,10 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from tests.schedules import first_scales
 
 torch.set_num_threads(1)
-NUM_SCALES = 12
+LEVEL = 128
+NUM_SCALES = 8
+CODES = ExtractCodes(level=LEVEL)
+PHOTOS = ("astronaut.png", "chelsea.png", "china.jpg", "coffee.png", "flower.jpg", "rocket.jpg")
 
 
 @pytest.fixture(scope="module")
@@ -59,27 +64,38 @@ def tokenizer() -> Any:
 
 
 @pytest.fixture(scope="module")
-def coded_once(curated_once: Recipe, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The workspace of `coded`, which is created once. Do not write here."""
-    workspace = tmp_path_factory.mktemp("coded") / "workspace"
-    shutil.copytree(curated_once.workspace, workspace)
-    return workspace
-
-
-@pytest.fixture
-def coded(recipe: Recipe, coded_once: Path) -> Recipe:
-    """The small dataset of the tests with its tokens."""
-    recipe = dataclasses.replace(recipe, tokenize=Tokenize())
-    shared_recipe = dataclasses.replace(recipe, workspace=str(coded_once))
-    if tokens_of(shared_recipe) is None:
-        documents = documents_of(shared_recipe)
-        materialize(shared_recipe.storage, token_phases(shared_recipe, documents)[0])
-    shutil.copytree(coded_once, recipe.workspace)
+def coded_once(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Recipe:
+    """A tokenized dataset of six photos, and of one that is too small. Do not write here."""
+    folder = tmp_path_factory.mktemp("photos")
+    for name, side in (dict.fromkeys(PHOTOS, 2 * LEVEL) | {"camera.png": LEVEL // 4}).items():
+        with Image.open(photos / name) as photo:
+            photo.thumbnail((side, side))
+            photo.save(folder / name)
+        (folder / name).with_suffix(".txt").write_text(f"A photograph with the name {name}.")
+    recipe = build_recipe(
+        {
+            "dataset": "mixed",
+            "workspace": str(tmp_path_factory.mktemp("coded") / "workspace"),
+            "sources": [{"name": "some", "kind": "folder", "path": str(folder), "part_rows": 4}],
+            "scores": [],
+            "documents": {"level": LEVEL},
+            "tokenize": {},
+        }
+    )
+    curate(recipe)
+    materialize(recipe.storage, token_phases(recipe, documents_of(recipe))[0])
     return recipe
 
 
+@pytest.fixture
+def coded(coded_once: Recipe, tmp_path: Path) -> Recipe:
+    """A copy of `coded_once` that may be changed."""
+    shutil.copytree(coded_once.workspace, tmp_path / "workspace")
+    return dataclasses.replace(coded_once, workspace=str(tmp_path / "workspace"))
+
+
 def tokens_of(recipe: Recipe) -> TableRecord | None:
-    return records.load_record(recipe.storage, "tokens/mixed-256")
+    return records.load_record(recipe.storage, "tokens/mixed-128")
 
 
 def documents_of(recipe: Recipe) -> TableRecord:
@@ -130,7 +146,7 @@ def test_the_summary_equals_statistics_that_are_computed_from_the_codes(
     cells_by_scale = {line[0]: line[1:] for line in printed_rows if len(line) == 9}
 
     # The statistics are computed again for the first, a middle and the last scale.
-    for scale in (1, 7, NUM_SCALES):
+    for scale in (1, 5, NUM_SCALES):
         # The two lists are for the target codes and the input codes.
         psnr: list[list[float]] = [[], []]
         codes = []
@@ -212,7 +228,8 @@ def test_the_page_shows_the_images_of_a_diffusion_decoder(
     output = tmp_path / "decoder"
     recipe_dict = config.as_dict(coded)
     settings = {name: recipe_dict[name] for name in ("dataset", "workspace", "sources")}
-    dataset.write_text(yaml.safe_dump(settings | {"scores": [], "tokenize": {}}))
+    settings |= {"scores": [], "documents": {"level": LEVEL}, "tokenize": {}}
+    dataset.write_text(yaml.safe_dump(settings))
     recipe = tmp_path / "decoder.yaml"
     network = {"channels": [16], "num_layers": 1}
     tree = {
@@ -354,7 +371,7 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
     # One of the three shown images becomes a condition image without any flipped code.
     images[0]["role"] = "condition"
     images[0]["input_xor"] = [0] * len(images[0]["input_xor"])
-    rewrite(coded, "tokens/mixed-256", rows, TOKENS)
+    rewrite(coded, "tokens/mixed-128", rows, TOKENS)
 
     page, lines = page_of(coded, ids=[row["doc_id"] for row in shown_rows])
     assert [line for line in lines if line.endswith(("image", "images"))] == [
@@ -373,7 +390,7 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
 @pytest.mark.integration
 def test_a_noise_variant_can_be_inspected_only_if_it_exists(coded: Recipe) -> None:
     assert coded.tokenize is not None
-    coded = dataclasses.replace(coded, tokenize=Tokenize(noise_variants=3))
+    coded = dataclasses.replace(coded, tokenize=Tokenize(operator=CODES, noise_variants=3))
     # Variant 1 is tokenized in addition to variant 0, but variant 2 is not.
     materialize(coded.storage, token_phases(coded, documents_of(coded))[1])
     # Each call shows one random document. A first line with "note" would report outdated tokens.
@@ -382,9 +399,14 @@ def test_a_noise_variant_can_be_inspected_only_if_it_exists(coded: Recipe) -> No
     assert not first_lines[0].startswith("note")
     assert not second_lines[0].startswith("note")
     assert first_lines != second_lines
+    with pytest.raises(ConfigError, match="mixed-128-r2"):
+        inspect_codes(coded, noise_variant=2)
 
+
+def test_a_missing_or_impossible_noise_variant_is_reported(coded: Recipe) -> None:
+    coded = dataclasses.replace(coded, tokenize=Tokenize(operator=CODES, noise_variants=3))
     with pytest.raises(
-        ConfigError, match=r"mixed-256-r2 does not exist: run `nextscale run --until tokenize`"
+        ConfigError, match=r"mixed-128-r2 does not exist: run `nextscale run --until tokenize`"
     ):
         inspect_codes(coded, noise_variant=2)
 
@@ -392,7 +414,7 @@ def test_a_noise_variant_can_be_inspected_only_if_it_exists(coded: Recipe) -> No
     for noise_variant in (-1, 3):
         with pytest.raises(ConfigError, match=f"--noise-variant is {noise_variant}, but"):
             inspect_codes(coded, noise_variant=noise_variant)
-    single_variant_recipe = dataclasses.replace(coded, tokenize=Tokenize())
+    single_variant_recipe = dataclasses.replace(coded, tokenize=Tokenize(operator=CODES))
     with pytest.raises(ConfigError, match=r"tokenize\.noise_variants is 1: use"):
         inspect_codes(single_variant_recipe, noise_variant=1)
 
@@ -406,7 +428,7 @@ def test_the_output_is_checked_before_any_work(
     for invalid_output in (
         "",
         str(tmp_path),
-        f"{coded.workspace}/tokens/mixed-256/_table.json/page",
+        f"{coded.workspace}/tokens/mixed-128/_table.json/page",
     ):
         with pytest.raises(ConfigError):
             inspect_codes(coded, output=invalid_output)
@@ -416,7 +438,8 @@ def test_the_output_is_checked_before_any_work(
 @pytest.mark.integration
 def test_outdated_tokens_are_shown_with_a_note(coded: Recipe) -> None:
     # The stored tokens were computed with the default rate of noise.
-    changed_recipe = dataclasses.replace(coded, tokenize=Tokenize(operator=ExtractCodes(rate=0.1)))
+    operator = ExtractCodes(level=LEVEL, rate=0.1)
+    changed_recipe = dataclasses.replace(coded, tokenize=Tokenize(operator=operator))
     page, lines = page_of(changed_recipe, num_documents=1)
     assert lines[0].startswith("note: these tokens are outdated")
     # The page has the same note, which is compared up to its first backtick.
@@ -443,9 +466,9 @@ def test_invalid_options_and_unsuitable_recipes_are_reported(coded: Recipe, tmp_
         inspect_codes(dataclasses.replace(coded, tokenizer=other_tokenizer))
 
     # The tokens are missing.
-    coded.storage.remove("tokens/mixed-256")
+    coded.storage.remove("tokens/mixed-128")
     with pytest.raises(
-        ConfigError, match="mixed-256 does not exist: run `nextscale run --until tokenize`"
+        ConfigError, match="mixed-128 does not exist: run `nextscale run --until tokenize`"
     ):
         inspect_codes(coded)
 
@@ -458,7 +481,7 @@ def test_failed_and_changed_documents_are_reported(coded: Recipe) -> None:
         "segments": None,
         "error": {"stage": "codes", "type": "corrupt", "message": "bad"},
     }
-    rewrite(coded, "tokens/mixed-256", rows, TOKENS)
+    rewrite(coded, "tokens/mixed-128", rows, TOKENS)
     with pytest.raises(
         ConfigError, match=rf"{failed_row['doc_id']} has no codes because it failed .codes:corrupt"
     ):
@@ -504,7 +527,7 @@ def test_failed_and_changed_documents_are_reported(coded: Recipe) -> None:
 
     # The tokens contain only texts.
     text_rows = [row | {"task": "text"} for row in rows]
-    rewrite(coded, "tokens/mixed-256", text_rows, TOKENS)
+    rewrite(coded, "tokens/mixed-128", text_rows, TOKENS)
     with pytest.raises(ConfigError, match="does not contain images"):
         inspect_codes(coded)
 
