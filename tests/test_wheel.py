@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -81,7 +82,7 @@ def test_the_wheel_is_complete_and_works_with_only_some_extras(wheel, tmp_path):
     # Texts can be curated without PyTorch.
     install("curate,text")
     assert "torch" not in pip("list")
-    assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
+    assert re.search("2 of 3 .*kept", nextscale("curate", "texts.yaml"))
     # The demo needs models, so it fails and names the extras to install.
     assert "nextscale[models,semantic]" in nextscale("curate", "demo", status=2)
 

@@ -204,7 +204,7 @@ def test_the_api_works_in_an_event_loop_without_changing_the_host_process(
 
         # The stricter rule has not been applied yet, which gives a warning.
         strict.df()
-        assert "have changed since" in "".join(capsys.readouterr())
+        assert re.search(r"changed .*dataset\.curate\(\)", "".join(capsys.readouterr()))
 
         # A higher log level silences the run. Only retina.jpg is wider than 1000 pixels.
         unconfigured.setLevel(logging.ERROR)

@@ -191,7 +191,7 @@ def test_the_doctor_checks_the_only_recipe_in_a_given_workspace(recipe, tmp_path
 
 
 def test_init_warns_before_a_recipe_replaces_another_dataset(recipe, photos, tmp_path, capsys):
-    assert main(["curate", recipe()]) == 0
+    assert main(["curate", recipe(scores=[], documents={"level": 64})]) == 0
     for name in ("other", "photos"):
         options = ["--offline", "-w", f"{tmp_path}/workspace", "-o", f"{tmp_path}/{name}.yaml"]
         assert main(["init", "images", str(photos), *options]) == 0

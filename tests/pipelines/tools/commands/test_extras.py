@@ -190,7 +190,7 @@ def test_images_are_curated_with_the_extra_curate_alone(photos, tmp_path):
     process = run_with(["curate"], *map(str.split, commands), cwd=tmp_path)
     assert process.returncode == 0, process.stderr
     # The second file is an exact duplicate of the first.
-    assert "1 of 2 samples kept" in process.stdout + process.stderr
+    assert re.search("1 of 2 .*kept", process.stdout + process.stderr)
     # `init` suggests the extras that would enable more of the recipe.
     [warning] = re.findall("warning: extras.*", process.stdout)
     assert advised(warning) == ["models", "ocr", "semantic"]

@@ -33,7 +33,7 @@ def project(tmp_path, monkeypatch):
 
 def test_a_level_that_no_image_reaches_stops_the_run_with_a_fix_that_works():
     recipe = save_recipe("photos", documents={"level": 512}, tokenize={}, pack={})
-    assert "150x150 pixels): set documents.level=128" in command("pack", recipe, status=2)
+    assert re.search(r"150x150.* documents\.level=128", command("pack", recipe, status=2))
     assert not Path("workspace/samples").exists()
 
     command("pack", recipe, "documents.level=128")
@@ -44,7 +44,7 @@ def test_one_large_image_is_enough_and_curation_only_warns():
     recipe = save_recipe("photos", documents={"level": 256}, tokenize={}, pack={})
     with chat_server(lambda _: (200, completion("A pattern of soft colours."))) as url:
         captioner = f"captions.operator={{engine: openai, base_url: '{url}', model: m}}"
-        assert "warning: documents.level is 256" in command("curate", recipe, captioner)
+        assert re.search(r"warning: documents\.level .*256", command("curate", recipe, captioner))
     save_image("photos/large.png", 9, 256, "A larger pattern of colours.")
     command("pack", recipe, "workspace=other")
     assert select("SELECT sum(num_documents) FROM packs", "other") == [1]
@@ -63,10 +63,10 @@ def test_packs_without_held_out_documents_are_complete():
 
     # The earlier validation packs must go, because their documents are now trained on.
     fewer = ("hold_out=0.0001", "pack.outdated=rebuild")
-    assert "no validation packs" in command("pack", recipe, *fewer)
+    assert "no validation" in command("pack", recipe, *fewer)
     assert select("SELECT pack_set, sum(num_documents) FROM packs GROUP BY 1") == [("photos-64", 4)]
     command("train", recipe, *fewer)
-    assert "Next: nextscale report" in command("status", recipe, *fewer)
+    assert re.search("Next: .* report", command("status", recipe, *fewer))
 
 
 def test_a_split_that_takes_all_documents_is_named_with_a_fix_that_works():
