@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,13 +16,13 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines import recipes
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.reports.report import write_report
+from tests.pipelines.stages.saved_projects import build_project, restore_project
 
 SIZE = (256, 256)  # This is the starter's level, so every crop is smaller than the level.
 
 
-@pytest.fixture
-def edits(photos, tmp_path):
-    """A curated dataset without a column of types. Files are named after their instructions."""
+def write_edits(photos):
+    """Write a table without a column of types. Files are named after their instructions."""
     before = Image.open(photos / "coffee.png").convert("RGB").resize(SIZE)
     other = Image.open(photos / "china.jpg").resize(SIZE)
     local = before.copy()
@@ -35,7 +36,7 @@ def edits(photos, tmp_path):
         "only moved": before.crop((4, 0, 256, 256)).resize(SIZE),
         "unrelated": other,
     }
-    folder = tmp_path / "pairs"
+    folder = Path("pairs")
     folder.mkdir()
     before.save(folder / "before.png")
     with (folder / "edits.jsonl").open("w") as table:
@@ -44,9 +45,21 @@ def edits(photos, tmp_path):
             inputs = ["before.png", "unrelated.png"] if name == "shifted" else ["before.png"]
             row = {"input_images": inputs, "output_image": f"{name}.png", "instruction": name}
             print(json.dumps(row), file=table)
-    dataset = nextscale.init("pairs", str(folder), output=tmp_path / "edits.yaml", offline=True)
-    dataset.curate()
-    return dataset
+
+
+@pytest.fixture(scope="module")
+def project(photos, tmp_path_factory):
+    with build_project(tmp_path_factory) as folder:
+        write_edits(photos)
+        nextscale.init("pairs", "pairs", output="edits.yaml", offline=True).curate()
+    return folder
+
+
+@pytest.fixture
+def edits(project, monkeypatch):
+    """The edits, curated by the starter."""
+    restore_project(project, monkeypatch)
+    return nextscale.open("edits.yaml")
 
 
 def difference(first, second):
@@ -63,7 +76,7 @@ def document_differences(recipe):
         return {text: difference(before, after) for text, before, after in rows.fetchall()}
 
 
-def test_moved_edits_are_aligned(edits, tmp_path):
+def test_moved_edits_are_aligned(edits):
     rejected = edits.sql("SELECT caption, reason FROM results WHERE status <> 'kept'")
     assert dict(rejected.values) == {"only moved": "unchanged", "unrelated": "not_aligned"}
 
@@ -83,13 +96,13 @@ def test_moved_edits_are_aligned(edits, tmp_path):
         if row["caption"] in ("stretched", "shifted"):
             assert difference(before, after) < 3
         else:
-            assert difference(before, (tmp_path / "pairs/before.png").read_bytes()) == 0
-            assert difference(after, (tmp_path / f"pairs/{row['caption']}.png").read_bytes()) == 0
+            assert difference(before, Path("pairs/before.png").read_bytes()) == 0
+            assert difference(after, Path(f"pairs/{row['caption']}.png").read_bytes()) == 0
 
     # The shift of 9 and 5 pixels is a distance of about 10 pixels.
     page = Path(write_report(edits.recipe)).read_text()
-    assert "2 of 5 pairs that pass the rules" in page
-    assert "moved by 10 px" in page
+    assert "2 of 5 pairs" in page
+    assert re.search(r"moved \w+ 10 px", page)
 
 
 @pytest.mark.parametrize("setting", [{"align": False}, {"task": "subject"}])

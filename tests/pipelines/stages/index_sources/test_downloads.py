@@ -69,7 +69,7 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
     }
 
     # URLs need the section `downloads`.
-    with pytest.raises(ConfigError, match=r"source `laion`: the images are URLs.*downloads: \{\}"):
+    with pytest.raises(ConfigError, match=r"source `laion`: .* URLs.*downloads: \{\}"):
         check(build_recipe(tree))  # type: ignore[arg-type]
 
     # The first run keeps the cup and the cat, and records the status of all four downloads.

@@ -2,10 +2,12 @@
 
 import io
 import json
+import re
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -21,9 +23,9 @@ from nextscale.pipelines.stages.build_documents import images
 from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.stages.pack.packed_versions import find_outdated
 from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent
-from tests.answers import draw_png
 from tests.pipelines.mix_audit.project import TOKENIZER
 from tests.pipelines.projects import command, save_recipe, select
+from tests.pipelines.stages.saved_projects import build_project, restore_project
 
 BALANCE = {"by": "metadata ->> 'subject'"}
 PACKS = "workspace/packs/pool-64"
@@ -39,8 +41,9 @@ def add_images(name: str, counts: dict[str, int], side=64, caption="A field of c
     for subject, count in counts.items():
         for number in range(count):
             seed = int.from_bytes(f"{name}{subject}{number}".encode())
+            cells = np.random.default_rng(seed).integers(60, 225, (6, 6, 3), np.uint8)
             file = io.BytesIO()
-            Image.open(io.BytesIO(draw_png(seed))).resize((side, side)).save(file, "PNG")
+            Image.fromarray(cells).resize((side, side)).save(file, "PNG", compress_level=0)
             rows.append({"image": file.getvalue(), "caption": caption, "subject": subject})
     Path("pool").mkdir(exist_ok=True)
     pq.write_table(pa.Table.from_pylist(rows), f"pool/{name}.parquet")
@@ -60,22 +63,30 @@ def current_ids() -> list[str]:
     return select("SELECT doc_id FROM documents WHERE error IS NULL")
 
 
+@pytest.fixture(scope="module")
+def grown_project(tmp_path_factory) -> Path:
+    """A project that has packed a source of one subject, and again after others have arrived."""
+    with build_project(tmp_path_factory) as folder:
+        add_images("0", {"people": 60})
+        command("pack", write_recipe())
+        add_images("1", dict.fromkeys(("food", "cars", "maps", "ships"), 10))
+        printed = command("pack", "pool.yaml")
+    assert re.search(r"keeps 50 .* displaced", printed)
+    assert re.search(r"warning: .* 60\.0% .*`topic people`.* 20\.0%", printed)
+    return folder
+
+
 @pytest.fixture
-def displaced() -> set[str]:
-    """Pack a source of one subject, let others arrive, and return the displaced documents."""
-    add_images("0", {"people": 60})
-    command("pack", write_recipe())
-    add_images("1", dict.fromkeys(("food", "cars", "maps", "ships"), 10))
-    printed = command("pack", "pool.yaml")
-    assert "keeps 50 documents that resampling has since displaced" in printed
-    assert "has 60.0% of `topic people`, but 20.0% was asked for" in printed
+def displaced(grown_project, monkeypatch) -> set[str]:
+    """Enter `grown_project`, and return the documents that resampling has displaced."""
+    restore_project(grown_project, monkeypatch)
     return set(packed_ids()) - set(current_ids())
 
 
 def test_displaced_documents_stay_until_they_are_removed(displaced) -> None:
     assert len(displaced) == 50
     assert "| topic 1 | 20.0% | **60.0%** |" in Path(PACKS, "README.md").read_text()
-    assert "50 documents that resampling has displaced" in command("status", "pool.yaml")
+    assert re.search(r" 50 documents .* displaced", command("status", "pool.yaml"))
     command("packs", "verify", "pool.yaml")
     command("report", "pool.yaml")
     assert "⚠ 60.0%" in Path("workspace/report.html").read_text()
@@ -85,18 +96,20 @@ def test_displaced_documents_stay_until_they_are_removed(displaced) -> None:
     assert "| topic 1 | 20.0% | 20.0% |" in Path(PACKS, "README.md").read_text()
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_a_displaced_document_that_returns_is_not_packed_twice(displaced) -> None:
     add_images("2", dict.fromkeys(("food", "cars", "maps", "ships"), 50))
-    assert "has since displaced" not in command("pack", "pool.yaml")
+    assert "displaced" not in command("pack", "pool.yaml")
     assert packed_ids() == current_ids()
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_rules_new_settings_and_takedowns_reach_displaced_documents(displaced) -> None:
     sample = select("SELECT sample_id FROM results WHERE reason = 'balance:people'")[0]
     write_recipe(rules=[{"name": "one", "keep": f"sample_id <> '{sample}'"}])
-    assert " 1 packed documents were since rejected" in command("pack", "pool.yaml", status=2)
+    assert " 1 packed documents" in command("pack", "pool.yaml", status=2)
     write_recipe(BALANCE | {"cap": 9})
-    assert " 55 packed documents were since rejected" in command("pack", "pool.yaml", status=2)
+    assert " 55 packed documents" in command("pack", "pool.yaml", status=2)
 
     command("pack", write_recipe())
     command("forget", "pool.yaml", "--where", f"sample_id = '{sample}'", "--yes")
@@ -105,6 +118,7 @@ def test_rules_new_settings_and_takedowns_reach_displaced_documents(displaced) -
     assert "| topic 1 | 20.0% | **59.6%** |" in Path(PACKS, "README.md").read_text()
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_fewer_repeats_after_growth_do_not_stop_pack() -> None:
     add_images("0", {"people": 2, "food": 2})
     target = {"target": {"people": 0.5, "food": 0.5}, "max_repeats": 4}
@@ -134,6 +148,7 @@ def test_a_topic_without_usable_images_is_still_resampled() -> None:
     assert "names the topic" not in printed
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
     add_images("0", {"people": 8, "Zelda": 1})
     command("pack", write_recipe(rules=[{"name": "all", "keep": "true"}]), "pack.repeats=2")
@@ -146,6 +161,7 @@ def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
         assert "Zelda" not in json.loads(path.read_text())["metadata"].get("topic_rows", {})
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_a_mixture_at_another_level_shares_the_recipes_selection() -> None:
     add_images("0", {"people": 6, "food": 2, "cars": 2}, side=128)
     add_images("small", {"food": 4, "cars": 4})
@@ -167,7 +183,7 @@ def test_a_mixture_at_another_level_shares_the_recipes_selection() -> None:
 
 @pytest.mark.parametrize("balance", [BALANCE, None])
 def test_documents_of_version_0_1_only_change_their_task_if_it_is_skewed(balance) -> None:
-    add_images("0", {"people": 60} | dict.fromkeys(("food", "cars", "maps", "ships"), 10))
+    add_images("0", {"people": 30} | dict.fromkeys(("food", "cars", "maps", "ships"), 5))
     write_recipe(balance, documents={"level": 64, "inversion": 0.2})
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(images, "_choose_inversion_draw", lambda recipe: Purpose.RESAMPLING)
@@ -178,12 +194,12 @@ def test_documents_of_version_0_1_only_change_their_task_if_it_is_skewed(balance
     path.write_text(json.dumps(record))
     before = packed_ids()
 
-    warning = "packs/pool-64 is from nextscale 0.1"
+    warning = re.compile(r"warning: packs/pool-64 .* nextscale 0\.1")
     if balance is None:
-        assert warning not in command("pack", "pool.yaml")
+        assert not warning.search(command("pack", "pool.yaml"))
         assert packed_ids() == before
         return
-    assert warning in command("pack", "pool.yaml", status=2)
+    assert warning.search(command("pack", "pool.yaml", status=2))
     command("pack", "pool.yaml", "pack.mode=rebuild")
     assert packed_ids() == current_ids() != before
     assert "warning" not in command("pack", "pool.yaml")

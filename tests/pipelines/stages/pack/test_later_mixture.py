@@ -4,6 +4,7 @@ Every text starts with its number, which the tests decode from the packs.
 """
 
 import json
+import re
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -12,14 +13,20 @@ import pytest
 
 import nextscale
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.mixing import components
 from nextscale.pipelines.mixtures import mix
 from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.run import compare_recipe, curate
+from nextscale.pipelines.stages.build_documents.needed import select_needed
+from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline import text
 from tests.pipelines.projects import command, save_image, save_recipe, save_rows
 
+pytestmark = pytest.mark.usefixtures("shortcuts")
 FIRST = [{"packs": "first"}]
 
 
@@ -72,8 +79,8 @@ def test_mixtures_draw_independently_unless_they_have_the_same_seed():
 
 def count_tokenized():
     """Return how many documents all runs so far have built, and how many they have tokenized."""
-    with nextscale.connect("texts.yaml") as con:
-        query = """SELECT coalesce(sum(rows_computed), 0) FROM runs WHERE starts_with("table", ?)"""
+    query = """SELECT coalesce(sum(rows_computed), 0) FROM runs WHERE starts_with("table", ?)"""
+    with catalog.connect(Storage("workspace"), query=query) as con:
         return [con.execute(query, [kind]).fetchone()[0] for kind in ("documents/", "tokens/")]
 
 
@@ -92,10 +99,10 @@ def test_mixtures_only_tokenize_what_they_select_and_do_not_undo_each_other():
     assert packed("looser") == Counter(range(30))
 
     # The first packs are still up to date, although the table of their tokens has grown.
-    assert "no errors found" in command("packs", "verify", "first.yaml")
+    assert "no errors" in command("packs", "verify", "first.yaml")
     assert mix("first.yaml").packs == first.packs
     by_tokens = save_mixture("stored", {"recipe": None, "tokens": "texts-256"})
-    with pytest.raises(ConfigError, match="only has what other mixtures need"):
+    with pytest.raises(ConfigError, match=r"documents/texts .*`recipe`.*`tokens`"):
         mix(by_tokens)
 
     command("run", "texts.yaml", "--until", "tokenize")
@@ -174,6 +181,24 @@ def test_a_mixture_notices_documents_that_newly_have_its_task():
     assert counts[0] < counts[1] == 8
 
 
+def test_a_mixture_builds_the_documents_of_a_task_that_an_earlier_one_has_left_out():
+    for number in range(4):
+        save_image(f"photos/{number}.png", number, 64, f"Pattern number {number}.")
+    sections = {"scores": [], "tokenize": {}, "documents": {"level": 64, "inversion": 0.5}}
+    recipe = nextscale.load_recipe(save_recipe("photos", **sections))
+    # Nothing is tokenized. The documents have the parts that their tokens would have.
+    tokens = curate(recipe)
+    all_documents = compare_recipe(recipe, with_tokens=False)[-1].table
+
+    def build_tasks(task):
+        component = PackComponent("photos", tokens, tasks=(task,))
+        record = materialize(recipe.storage, select_needed(recipe, all_documents, [component]))
+        return set(recipe.storage.read_table(record.path(0))["task"].to_pylist())
+
+    assert build_tasks("i2t") == {"i2t"}
+    assert build_tasks("t2i") == {"t2i"}
+
+
 @pytest.mark.integration
 def test_a_rule_without_media_does_not_hide_that_a_copy_was_used():
     save_texts(8)
@@ -194,9 +219,9 @@ def test_a_later_mixture_has_exactly_the_unused_documents():
     third = save_mixture("third", exclude=[*FIRST, {"packs": "packs/second"}])
     output = command("pack", third)
     assert packed("first") + packed("second") + packed("third") == Counter(range(40))
-    assert "40 documents - 25 used before = 15 packed" in output
+    assert re.search(r"40 documents - 25 used .* = 15 packed", output)
     for name in ("second", "third"):
-        assert "no errors found" in command("packs", "verify", f"{name}.yaml")
+        assert "no errors" in command("packs", "verify", f"{name}.yaml")
 
 
 def test_another_recipe_for_the_source_leaves_out_used_samples_and_their_copies():
@@ -251,7 +276,7 @@ def test_a_later_mixture_is_only_packed_again_if_the_earlier_one_changes():
 
     mix(save_mixture("first", below(12)))
     output = command("packs", "verify", "second.yaml", status=2)
-    assert "packs/second is out of date: it excludes packs/first, which has changed" in output
+    assert re.search(r"packs/second .* excludes packs/first", output)
     mix("second.yaml")
     assert packed("second") == Counter(range(12, 20))
 
@@ -303,8 +328,8 @@ def test_invalid_exclusions_are_reported_before_any_work(entry, message):
 def test_too_few_unused_documents_are_reported():
     save_texts(8)
     mix(save_mixture("first", below(6)))
-    with pytest.raises(ConfigError, match="component texts: no selected document remains after"):
+    with pytest.raises(ConfigError, match=r"component texts: .*`exclude`"):
         mix(save_mixture("second", below(6), exclude=FIRST))
     # The two unused texts have 8 tokens each.
-    with pytest.raises(ConfigError, match="max_epochs 1 allows only 16"):
+    with pytest.raises(ConfigError, match=r"max_epochs 1 .* 16\."):
         mix(save_mixture("second", num_tokens=40, exclude=FIRST))

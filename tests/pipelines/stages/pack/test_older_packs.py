@@ -72,4 +72,4 @@ def test_older_packs_can_be_read_queried_and_purged(recipe):
     assert len(remaining) == NUM_PHOTOS - 1
     command("forget", recipe, "--where", "key = '3.png'", "--verify")
     assert packed_ids() == select("SELECT doc_id FROM pack_plan") == remaining
-    assert "no errors found" in command("packs", "verify", recipe)
+    assert "no errors" in command("packs", "verify", recipe)

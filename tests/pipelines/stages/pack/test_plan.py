@@ -1,9 +1,6 @@
 """Runs that are killed and resumed write the same bytes as one run."""
 
-import os
 import pickle
-import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -14,6 +11,7 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
+from tests.processes import run_code
 
 RUN = """
 import os, pickle, signal, sys
@@ -22,7 +20,7 @@ from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.stages.pack import manifest
 from nextscale.pipelines.stages.pack import plan as plan_packs
 from nextscale.pipelines.stages.pack import write_shards
-from nextscale.tokenize_offline import checkpoint  # imports torch once, not in every child
+from nextscale.tokenize_offline import checkpoint  # Otherwise every child would import it.
 
 manifest.FILE_ROWS, plan_packs.PLAN_PART_ROWS, write_shards.PACKS_PER_SHARD = 30, 64, 8
 exchange.MAX_SECTIONS = 3  # several passes
@@ -44,7 +42,7 @@ while status == signal.SIGKILL:
         packs.materialize(storage)
         os._exit(0)
     status = os.waitpid(child, 0)[1]
-print(status, runs)
+print(status, runs, flush=True)
 """
 
 
@@ -100,17 +98,9 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
     # The script `RUN` kills and resumes the same job in another workspace.
     killed_storage, packs = packs_in("killed")
     job = tmp_path / "job"
-    script = tmp_path / "run.py"
     job.write_bytes(pickle.dumps((killed_storage, packs)))
-    script.write_text(RUN)
-    process = subprocess.run(
-        [sys.executable, str(script), str(job)],
-        env=os.environ,
-        capture_output=True,
-        text=True,
-    )
-    assert process.returncode == 0, process.stderr
+    output = run_code(RUN, job)
     # The script prints the exit status of its last run, and the number of runs.
-    status, num_runs = map(int, process.stdout.split())
+    status, num_runs = map(int, output.splitlines()[-1].split())
     assert (status, num_runs > 3) == (0, True)
     assert content(killed_storage, packs) == expected_files

@@ -135,6 +135,7 @@ RULES = (
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("curated")
 def test_caption_rules_decide_which_samples_become_documents(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
@@ -216,6 +217,7 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("curated")
 def test_a_judge_is_checked_first_feeds_rules_and_loses_forgotten_answers(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
@@ -232,7 +234,7 @@ def test_a_judge_is_checked_first_feeds_rules_and_loses_forgotten_answers(
         other = dataclasses.replace(
             group, operators=(dataclasses.replace(judge, base_url=other_url),)
         )
-        with pytest.raises(ConfigError, match="does not list the model `m`"):
+        with pytest.raises(ConfigError, match=r"model `m`: set `model`"):
             check(dataclasses.replace(recipe, scores=(*recipe.scores[:-1], other)))
 
     # The rule uses the judge's column, and an unreadable answer fails its sample.

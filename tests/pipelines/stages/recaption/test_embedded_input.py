@@ -13,7 +13,7 @@ from tests.operators.conftest import model, save_clip
 
 __all__ = ["model", "save_clip"]  # These are fixtures.
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("keep_models", "shortcuts")]
 NAMES = ("astronaut.png", "chelsea.png", "coffee.png")  # Only the cat is less than 500 wide.
 
 
@@ -50,10 +50,11 @@ def curate(model, photos, tmp_path):
             "encoder": {"model": model, "precision": "fp32"},
             "scores": [{"name": "sizes", "operators": ["colour"]}, {"name": "models", **group}],
             "captions": {"operator": {"engine": "given"}, **captions},
+            "documents": {"level": 64},
         }
         recipe = build_recipe(tree)
-        run(recipe, until="curate", num_cpus=1)
-        with catalog.connect(recipe.storage) as con:
+        run(recipe, until="curate")
+        with catalog.connect(recipe.storage, query="FROM captions") as con:
             return con.sql("FROM captions ORDER BY sample_id").to_arrow_table().to_pydict()
 
     return run_recipe

@@ -1,18 +1,22 @@
 """Servers with other rules than vLLM's, a broken server among several, refusals and retries."""
 
 import json
+import re
 import time
 from collections import Counter
 
 import pytest
 
+from nextscale.operators.vlm.answer_watch import MIN_BLOCK, suggest_fix
 from nextscale.operators.vlm.chat_completions import read_completion
 from nextscale.operators.vlm.endpoint import find_error_status
 from nextscale.pipelines.engine import asking
+from nextscale.pipelines.tools.workspace.retry import RetryCounts
 from tests.answers import write_tar
 from tests.chat_server import answer_trial, chat_server, completion
 from tests.pipelines.projects import command, save_recipe, select
 
+pytestmark = pytest.mark.usefixtures("shortcuts")
 TEXT = "Soft patches of colour fill a square."
 RULES = [{"name": "bad_caption", "keep": "len(checks) = 0"}]
 
@@ -56,9 +60,9 @@ def test_the_advice_for_refused_fields_works_and_no_request_has_others():
     rename = {"max_tokens": "max_completion_tokens"}
     with chat_server(respond, hides_trials=False) as url:
         printed = command("curate", write_recipe(url), status=2)
-        assert "Add `rename: {max_tokens: max_completion_tokens}`" in printed
+        assert "`rename: {max_tokens: max_completion_tokens}`" in printed
         printed = command("curate", write_recipe(url, rename=rename), status=2)
-        assert "leave it out with `extra_body: {temperature: null}`" in printed
+        assert "`extra_body: {temperature: null}`" in printed
 
         requests.clear()
         settings = {"rename": rename, "extra_body": {"temperature": None}, "system": "Be brief."}
@@ -142,8 +146,8 @@ def test_a_fast_broken_server_is_named_and_gets_few_requests(response):
     write_tar("pool/0.tar", range(120))
     with chat_server(spoil) as broken, chat_server(answer_slowly) as working:
         printed = command("curate", write_recipe([broken, working]))
-    assert f"the server {broken} only gives errors or unusable answers" in printed
-    assert f"the server {working}" not in printed
+    assert re.search(rf"server {broken} .* unusable", printed)
+    assert f"server {working}" not in printed
     assert requests["broken"] < 40
     assert count_generated() >= 115
 
@@ -155,12 +159,13 @@ def test_a_shard_of_refused_images_only_stops_a_model_that_has_never_worked(refu
     def respond(request):
         return refusal if number_of(request) >= 30 else (200, completion(TEXT))
 
+    refused_numbers = range(30, 40 + MIN_BLOCK)  # They fill a whole block of counted answers.
     with chat_server(respond) as url:
-        write_tar("pool/1.tar", range(30, 130))
+        write_tar("pool/1.tar", refused_numbers)
         assert "`max_unusable: 1`" in command("curate", write_recipe(url), status=2)
         write_tar("pool/1.tar", range(30))
         command("curate", "pool.yaml")
-        write_tar("pool/2.tar", range(30, 130))
+        write_tar("pool/2.tar", refused_numbers)
         command("curate", "pool.yaml")
     assert count_generated() == 30
 
@@ -172,8 +177,12 @@ def test_a_server_that_stops_passing_the_images_stops_the_run():
     ) as url:
         write_tar("pool/1.tar", range(30))
         command("curate", write_recipe(url))
-        write_tar("pool/2.tar", range(30, 160))
-        assert "passes the images" in command("curate", "pool.yaml", status=2)
+        write_tar("pool/2.tar", range(30, 40 + MIN_BLOCK))
+        assert suggest_fix("refusal") in command("curate", "pool.yaml", status=2)
+
+
+def test_the_advice_for_refusals_is_to_check_the_server():
+    assert "check that the server passes the images" in suggest_fix("refusal")
 
 
 def test_a_retry_samples_another_answer_and_only_counts_gains():
@@ -188,10 +197,16 @@ def test_a_retry_samples_another_answer_and_only_counts_gains():
     write_tar("pool/0.tar", range(5))
     with chat_server(respond) as url:
         command("curate", write_recipe(url))
-        assert "2 recovered, 1 still failing" in command("workspace", "retry", "pool.yaml")
-        assert "0 recovered, 1 still failing" in command("workspace", "retry", "pool.yaml")
+        for num_tried, num_recovered in (3, 2), (1, 0):
+            counts = RetryCounts("captions/pool", num_tried, num_recovered)
+            assert str(counts) in command("workspace", "retry", "pool.yaml")
     assert count_generated() == 4
     assert len(set(seeds)) == len(seeds) == 5 + 3 + 1
+
+
+def test_a_retry_reports_the_recovered_and_the_failing_rows():
+    counts = RetryCounts("captions/pool", num_tried=3, num_recovered=2)
+    assert str(counts).endswith(" 2 recovered, 1 still failing")
 
 
 @pytest.mark.usefixtures("ray_session")

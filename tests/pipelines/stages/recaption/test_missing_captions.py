@@ -11,7 +11,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.run import check
-from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.source import Source, find_modality
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.workspace import caption_count, init
@@ -82,7 +82,7 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
         assert len(requests) == 2
         # The summary does not report any missing captions.
         [_, remark] = loss_lines(recipe)
-        assert "are not compared with their images" in remark
+        assert "`caption_encoder`" in remark
 
         # A new given caption replaces the model's caption without a request.
         Path("data/2.txt").write_text("A quilt")
@@ -105,7 +105,7 @@ def test_the_printed_fixes_work_with_rules_for_captions(curate_here, monkeypatch
     recipe = load_starter()
     curate_here(recipe)
     fix = loss_lines(recipe)[-1]
-    assert "set `documents.allow_no_text` to true" in fix
+    assert "`documents.allow_no_text`" in fix
 
     # Both settings give all three images a document.
     for changes in {"documents.allow_no_text": True}, {"documents.text": ["{key}"]}:
@@ -114,7 +114,8 @@ def test_the_printed_fixes_work_with_rules_for_captions(curate_here, monkeypatch
         assert len(texts_of(recipe)) == 3
 
     # The message also names a command whose recipe has a captioner.
-    assert "`captions.operator` from the recipe of `nextscale init images --captions`" in fix
+    assert "`captions.operator`" in fix
+    assert "`nextscale init images --captions`" in fix
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
     model_path = init.create_recipe("images", "data", "model.yaml", captions=True).path
     operator = yaml.safe_load(Path(model_path).read_text())["captions"]["operator"]
@@ -193,6 +194,12 @@ def test_init_chooses_the_captioner_by_the_number_and_size_of_videos(
     assert note in notes[0]
     assert "`video_caption`" in notes[1]
     assert nextscale.load_recipe("videos.yaml").transitions.operator.engine == engine
+
+
+def test_the_advice_for_images_without_text_names_both_fixes():
+    advice = find_modality("image").without_captions
+    assert "set `documents.allow_no_text` to true" in advice
+    assert "`captions.operator` from the recipe of `nextscale init images --captions`" in advice
 
 
 def test_the_advice_for_clips_without_text_gives_the_captioner_of_init(monkeypatch):

@@ -3,6 +3,7 @@
 import dataclasses
 import threading
 from collections.abc import Iterator
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -145,6 +146,7 @@ def frames_of(sample: dict[str, Any]) -> dict[str, Any]:
     return {"sample_id": sample["sample_id"], "candidates": candidates}
 
 
+@cache
 def jpeg(source: str, number: int, place: int) -> bytes:
     """Return a frame of the level, in one colour."""
     height, width = nearest_row(1, 1).image_size(LEVEL)

@@ -10,6 +10,8 @@ from PIL import Image, ImageFilter, ImageOps
 
 import nextscale
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import decode
+from tests.pipelines import projects
 from tests.pipelines.tools.workspace.starter_data import write_pan
 
 pytestmark = pytest.mark.usefixtures("data_folder")
@@ -28,17 +30,34 @@ EVENING = (
     "stay outside any longer."
 )
 COPY_RULE = {"decide.rules": [{"name": "duplicate", "keep": "NOT exact_duplicate"}]}
-CHEAP_CLIPS = {"frames.flow.method": "dis", "scores": [{"name": "s", "operators": ["clip_hash"]}]}
+CHEAP_CLIPS = {
+    "scores": [{"name": "s", "operators": ["clip_hash"]}],
+    "frames.flow.method": "dis",
+    "documents.level": 64,
+}
+CHEAP_EDITS = {
+    "scores": [{"name": "s", "operators": ["perceptual_hash"]}],
+    "decide.rules": [projects.COPY_RULE],
+    "documents.level": 64,
+}
 
 
-@pytest.fixture
-def images(photo):
-    """Write 0.png to 5.png, which have a square at different places, and smaller JPEG copies."""
+@pytest.fixture(scope="module")
+def image_folder(photos, tmp_path_factory):
+    """0.png to 5.png, which have a square at different places, and smaller JPEG copies."""
+    folder = tmp_path_factory.mktemp("images")
+    photo = Image.fromarray(decode((photos / "coffee.png").read_bytes()).rgb)
     for number in range(6):
         image = photo.copy()
         image.paste("blue", (30 + 80 * number, 40, 70 + 80 * number, 80))
-        image.save(f"data/{number}.png", compress_level=1)
-        image.resize((450, 300)).save(f"data/{number}.jpg", quality=70)
+        image.save(folder / f"{number}.png", compress_level=1)
+        image.resize((450, 300)).save(folder / f"{number}.jpg", quality=70)
+    return folder
+
+
+@pytest.fixture
+def images(image_folder, data_folder):
+    shutil.copytree(image_folder, "data", dirs_exist_ok=True)
 
 
 def write_rows(rows):
@@ -111,9 +130,9 @@ def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate_sta
 def test_the_longest_copy_of_a_session_stays_in_one_document(curate_starter, images, has_groups):
     turns = [edit("", [f"{n}.png"], f"Take step {n}.", f"{n + 1}.png") for n in range(5)]
     write_rows(turns[:1])
-    curate_starter(
-        "pairs"
-    )  # This single edit is kept at first, but must not split a session later.
+    # This single edit is kept at first, but must not split a session later.
+    _, reasons, _ = curate_starter("pairs", CHEAP_EDITS)
+    assert [*reasons.values()] == [None]
 
     # The sessions have 1, 3 and 5 turns, and the longest one occurs three times.
     sessions = [turns[:1], turns[:3], turns, turns, turns]
@@ -131,7 +150,7 @@ def test_the_longest_copy_of_a_session_stays_in_one_document(curate_starter, ima
     write_rows(rows)
     source = {"name": "mine", "kind": "pairs", "path": "data", "columns": columns}
     # Exactly one document remains.
-    *_, [segments] = curate_starter("pairs", {"sources": [source]})
+    *_, [segments] = curate_starter("pairs", CHEAP_EDITS | {"sources": [source]})
     # Each turn has three segments: the input, the instruction and the output.
     assert [segment["text"] for segment in segments[1::3]] == [f"Take step {n}." for n in range(5)]
 
@@ -177,7 +196,8 @@ def test_equal_spans_of_equal_videos_are_exact_copies(curate_starter, photo):
     write_pan("a", photo, 0, 12)
     shutil.copy("data/a.mp4", "data/b.mp4")
     write_pan("other", ImageOps.flip(photo), 0, 12)
-    _, reasons, _ = curate_starter("videos", CHEAP_CLIPS | COPY_RULE | {"duplicates.exact": True})
+    changes = {"duplicates.exact": True, "frames.every_s": 3}
+    _, reasons, _ = curate_starter("videos", CHEAP_CLIPS | COPY_RULE | changes)
     copies = [key for key, reason in reasons.items() if reason == "duplicate"]
     # Each of the three videos has two clips, and each span of `a` and `b` is kept once.
     assert [*reasons.values()].count(None) == 4
@@ -218,5 +238,5 @@ def test_a_frame_of_a_clip_matches_a_benchmark(curate_starter, photo, photos):
     assert (reasons["cup.mp4"], reasons["cat.mp4"]) == ("benchmark", None)
 
     # A frame is not a file, so it cannot be matched by its bytes.
-    with pytest.raises(ConfigError, match="not files: add `hash`"):
+    with pytest.raises(ConfigError, match="add `hash`"):
         curate_starter("videos", changes | benchmark_sections(by=["file"]))

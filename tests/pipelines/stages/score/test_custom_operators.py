@@ -87,6 +87,7 @@ decide:
     - {{name: dark, keep: brightness > 0.3}}
     - {{name: small, keep: kilobytes > 150}}
     - {{name: best, top: 0.4, by: brightness}}
+documents: {{level: 64}}
 """
 REASONS = {
     "astronaut.png": "best",
@@ -185,6 +186,9 @@ decide:"""
         "curate",
         str(lab / "recipe.yaml"),
     ]
+    # The other phases get one worker, because each new process of this job imports for seconds.
+    for section in ("scores.custom", "scores.heuristics", "captions", "documents"):
+        command.append(f"{section}.pool.workers=1")
     python_path = os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(lab)])
     # Ray adds the driver's working directory to the path of all workers, so this is another one.
     elsewhere = lab / "elsewhere"

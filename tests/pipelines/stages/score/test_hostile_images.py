@@ -3,20 +3,15 @@
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.cluster import ALLOCATOR
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
-from nextscale.pipelines.sources.index import index_phase, list_source
-from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.score.score import score_source
+from nextscale.infra.tables.records import load_record
 from tests.hostile_images import (
     DAMAGED,
     OK,
@@ -24,10 +19,38 @@ from tests.hostile_images import (
     write_corpus,
 )
 
+pytestmark = pytest.mark.integration
+
 TIME_LIMIT_S = 300
 # PyTorch and Ray need 0.7 GB. The rest is an image of MAX_PIXELS as stored, as RGB and reduced.
 # The allocator (infra/cluster.py) does not release memory.
 MEMORY_LIMIT_MIB = 2_000
+SCORE_FILES = """
+import sys
+from dataclasses import replace
+from nextscale.infra.networks.memory import peak_memory_bytes
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
+from nextscale.pipelines.sources.index import index_phase, list_source
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.score.score import score_source
+
+source = Source(name="web", kind="folder", path=sys.argv[1])
+group = replace(default_scores()[0], pool=Pool(unit_rows=64, batch_rows=16))
+recipe = ImageRecipe(dataset="hostile", workspace=sys.argv[2], sources=(source,), scores=(group,))
+samples = materialize(recipe.storage, index_phase(recipe.storage, source, list_source(source)))
+score_source(recipe, source, samples, materialize)
+print(peak_memory_bytes() >> 20)
+"""
+
+
+class Scored(NamedTuple):
+    """The results of scoring the corpus."""
+
+    outcomes: dict[str, str]  # Each file has `OK`, or the type of its error.
+    special_files: set[str]  # These links, pipes and devices need not have an outcome.
+    peak_memory_mib: int
 
 
 @pytest.fixture(scope="module")
@@ -36,31 +59,32 @@ def corpus(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Corpus:
 
 
 @pytest.fixture(scope="module")
-def recipe(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> ImageRecipe:
-    pool = Pool(unit_rows=64, batch_rows=16)
-    return ImageRecipe(
-        dataset="hostile",
-        workspace=str(tmp_path_factory.mktemp("hostile") / "workspace"),
-        sources=(Source(name="web", kind="folder", path=str(corpus.folder)),),
-        scores=(replace(default_scores()[0], pool=pool),),
-    )
-
-
-@pytest.mark.integration
-@pytest.mark.timeout(TIME_LIMIT_S, func_only=True)
-def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe) -> None:
-    assert len(corpus.expected) >= 500
+def scored(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> Scored:
+    """Index and score all files in a new process, whose peak memory is then known."""
     special_files = _write_special_files(corpus.folder)
+    storage = Storage(str(tmp_path_factory.mktemp("hostile") / "workspace"))
+    process = subprocess.run(
+        [sys.executable, "-W", "error", "-c", SCORE_FILES, str(corpus.folder), storage.root],
+        env=os.environ | ALLOCATOR,
+        capture_output=True,
+        text=True,
+        cwd=Path(__file__).parents[4],
+        timeout=TIME_LIMIT_S,
+    )
+    assert process.returncode == 0, process.stderr
 
-    # Index and score all files.
-    [source] = recipe.sources
-    phase = index_phase(recipe.storage, source, list_source(source))
-    samples = materialize(recipe.storage, phase)
-    [scores] = score_source(recipe, source, samples, materialize)
-    outcomes = _outcomes(recipe.storage, samples.path(0), scores.path(0))
+    samples = load_record(storage, "samples/web")
+    scores = load_record(storage, "scores/web/heuristics")
+    outcomes = _outcomes(storage, samples.path(0), scores.path(0))
+    return Scored(outcomes, special_files, int(process.stdout))
+
+
+def test_every_file_has_the_expected_result(corpus: Corpus, scored: Scored) -> None:
+    assert len(corpus.expected) >= 500
+    outcomes = scored.outcomes
 
     # Every file has an outcome, and it is one of those that the corpus allows for this file.
-    assert outcomes.keys() - special_files == corpus.expected.keys()
+    assert outcomes.keys() - scored.special_files == corpus.expected.keys()
     mismatches = {
         name: (outcomes[name], sorted(expected))
         for name, expected in corpus.expected.items()
@@ -96,36 +120,5 @@ def _outcomes(storage: Storage, samples: str, scores: str) -> dict[str, str]:
     return {keys[row["sample_id"]]: row["error"]["type"] if row["error"] else OK for row in table}
 
 
-@pytest.mark.integration
-def test_no_hostile_file_takes_more_memory_than_the_limit(corpus: Corpus) -> None:
-    # The script `_ALONE` scores each file in a new process, and prints its peak memory in MiB.
-    process = subprocess.run(
-        [sys.executable, "-c", _ALONE, str(corpus.folder)],
-        env=os.environ | ALLOCATOR,
-        capture_output=True,
-        text=True,
-        cwd=Path(__file__).parents[4],
-    )
-    assert process.returncode == 0, process.stderr
-    assert int(process.stdout) < MEMORY_LIMIT_MIB
-
-
-_ALONE = """
-import sys
-from pathlib import Path
-import pyarrow as pa
-from nextscale.infra.networks.memory import peak_memory_bytes
-from nextscale.infra.schema import ERROR_TYPE
-from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
-from nextscale.pipelines.sources.source import Source
-source = Source(name="s", kind="folder", path=sys.argv[1])
-recipe = ImageRecipe(dataset="d", workspace=sys.argv[1] + "/w", sources=(source,))
-operators = recipe.score_operators(default_scores()[0])
-for path in sorted(Path(sys.argv[1]).rglob("*")):
-    if path.is_file() and not path.is_symlink():
-        data = pa.array([path.read_bytes()], pa.large_binary())
-        batch = pa.table({"bytes": data, "error": pa.nulls(1, ERROR_TYPE)})
-        for operator in operators:
-            batch = operator(batch)
-print(peak_memory_bytes() >> 20)
-"""
+def test_no_hostile_file_takes_more_memory_than_the_limit(scored: Scored) -> None:
+    assert scored.peak_memory_mib < MEMORY_LIMIT_MIB

@@ -28,6 +28,7 @@ def curate(photos, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.usefixtures("keep_models")
 def test_the_starter_finds_topics_and_a_wrong_caption_but_no_false_copies(curate, photos, tmp_path):
     # The captions are a correct one, a trigger word and a wrong one.
     captions = ["AN ASTRONAUT IN AN ORANGE SUIT", "ohwx", "A red bus in a street."]
@@ -57,6 +58,7 @@ def test_the_starter_finds_topics_and_a_wrong_caption_but_no_false_copies(curate
     assert con.sql(sql).fetchall() == [(3,)]
 
 
+@pytest.mark.usefixtures("keep_models")
 def test_general_captions_trigger_words_and_tags_are_not_wrong(curate, photos, tmp_path):
     captions = [
         "in the style of TOK, highly detailed",

@@ -13,6 +13,7 @@ from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.source import Source
+from tests.pipelines.conftest import this_process
 from tests.pipelines.stages.split_into_clips.clip_phases import make_clip_samples
 from tests.synthetic_videos import PAN_FPS, PAN_PHOTOS, blend, pan
 
@@ -40,19 +41,27 @@ def clips(folder, source, run=materialize, **settings):
     return sorted(row["error"] or (row["start_s"], row["end_s"]) for row in samples)
 
 
+@pytest.fixture(scope="module")
+def unsplit_clips(source, tmp_path_factory):
+    """The clips that this process finds if the whole video is one section."""
+    with this_process():
+        return clips(tmp_path_factory.mktemp("whole"), source)
+
+
 @pytest.mark.parametrize("section_s", [1.0, 3.7, 7.5])
-def test_sections_do_not_change_the_clips(source, tmp_path, section_s):
-    unsplit_clips = clips(tmp_path / "whole", source)
+def test_sections_do_not_change_the_clips(source, unsplit_clips, tmp_path, section_s):
     # The video has cuts at 4 and 11 s, a dissolve from 7 to 8 s, and a pause from 15 to 30 s. The
     # tolerance allows for the gradual ends of the dissolve.
     np.testing.assert_allclose(
         unsplit_clips, [(0, 4), (4, 7), (8, 11), (11, 15), (30, 34)], atol=0.25
     )
-    assert clips(tmp_path / "shared", source, section_s=section_s) == unsplit_clips
+    assert clips(tmp_path, source, section_s=section_s) == unsplit_clips
 
 
-def test_ray_workers_that_share_a_video_find_the_same_clips(source, tmp_path, ray_session):
-    assert clips(tmp_path / "shared", source, section_s=7.5) == clips(tmp_path / "whole", source)
+def test_ray_workers_that_share_a_video_find_the_same_clips(
+    source, unsplit_clips, tmp_path, ray_session
+):
+    assert clips(tmp_path, source, section_s=7.5) == unsplit_clips
 
 
 def test_retries_and_new_lengths_decode_no_section_again(source, tmp_path, monkeypatch):

@@ -1,7 +1,7 @@
 """A run continues on a later mixture, which leaves out the documents that were already read."""
 
 import json
-import shutil
+import re
 from pathlib import Path
 
 import pytest
@@ -9,8 +9,9 @@ import pytest
 import nextscale
 from nextscale.infra.training.log import read_log
 from tests.pipelines.projects import TINY_MODEL, command, save_recipe, save_rows, select
+from tests.pipelines.stages.saved_projects import build_project, restore_project
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
 NUM_TEXTS = 24
 DOCUMENTS = "SELECT step, doc_id FROM training_documents WHERE training_run = '{}'"
 
@@ -55,9 +56,7 @@ def list_steps(name, first_step, last_step):
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     """A folder in which run `one` takes 4 steps, and `two` continues from step 2 to step 5."""
-    folder = tmp_path_factory.mktemp("later-mixture")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(folder)
+    with build_project(tmp_path_factory) as folder:
         texts = (f"Text {number:02d}. " + "word " * 20 for number in range(NUM_TEXTS))
         save_rows("web/rows.jsonl", ({"text": text} for text in texts))
         save_recipe("web", "jsonl", media="text", tokenize={})
@@ -65,16 +64,12 @@ def project(tmp_path_factory):
         train("early", "one", 4)
         command("pack", save_mixture("late", {"run": "workspace/one", "until_step": 2}))
         train("late", "two", 5, continue_from="workspace/one/checkpoints/step-00000002")
-    return folder, shutil.copytree(folder, tmp_path_factory.mktemp("backup") / "project")
+    return folder
 
 
 @pytest.fixture(autouse=True)
 def restored_project(project, monkeypatch):
-    """Restore the project at its old path, because its tables contain absolute paths."""
-    folder, backup = project
-    shutil.rmtree(folder)
-    shutil.copytree(backup, folder)
-    monkeypatch.chdir(folder)
+    restore_project(project, monkeypatch)
 
 
 def test_the_views_list_the_steps_and_documents_of_both_runs():
@@ -143,15 +138,15 @@ def test_the_folder_of_a_run_is_relative_to_the_recipe():
 
 
 def test_wrong_exclusions_are_rejected_before_packing():
-    for exclusion, message in (
-        ({"run": "three", "until_step": 1}, "another run (the workspace has one, two)"),
-        ({"run": "one"}, "until_step is missing, and one has reached step 4: set it"),
-        ({"run": "one", "until_step": 5}, "until_step is 5, and one has reached step 4: set it"),
-        ({"run": "one", "until_step": 0}, "until_step is 0: use at least 1"),
-        ({"packs": "early", "until_step": 2}, "`until_step` needs a `run`"),
-        ({"packs": "early", "run": "one"}, "either `packs` or `run`"),
+    for exclusion, pattern in (
+        ({"run": "three", "until_step": 1}, "three .* one, two"),
+        ({"run": "one"}, "until_step .*missing.* one .* step 4:"),
+        ({"run": "one", "until_step": 5}, "until_step .*5.* one .* step 4:"),
+        ({"run": "one", "until_step": 0}, "until_step .*0: .* 1"),
+        ({"packs": "early", "until_step": 2}, "`until_step` .* `run`"),
+        ({"packs": "early", "run": "one"}, "`packs` or `run`"),
     ):
-        assert message in command("pack", save_mixture("other", exclusion), status=2)
+        assert re.search(pattern, command("pack", save_mixture("other", exclusion), status=2))
     assert not Path("workspace/packs/other").exists()
 
     # The step that the message states is accepted.

@@ -175,8 +175,12 @@ def pack(storage, token_table):
 def list_trained(storage):
     """Return the documents of each step, and check that each has its own weight."""
     sql = "SELECT string_agg(doc_id, '' ORDER BY doc_id), bool_and(loss_weight = doc_id::INT)"
-    rows = query(storage, f"{sql} FROM training_documents GROUP BY step ORDER BY step")
-    assert rows == query(storage, f"{sql} FROM training_samples GROUP BY step ORDER BY step")
+    with catalog.connect(storage, query="FROM training_documents, training_samples") as con:
+        rows, sample_rows = (
+            con.sql(f"{sql} FROM {view} GROUP BY step ORDER BY step").fetchall()
+            for view in ("training_documents", "training_samples")
+        )
+    assert rows == sample_rows
     assert all(has_own_weight for _, has_own_weight in rows)
     return [digits for digits, _ in rows]
 
@@ -320,6 +324,7 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("shortcuts")
 def test_explain_and_forget_name_the_steps_and_checkpoints(tmp_path, photos, capsys):
     (tmp_path / "images").mkdir()
     # The pattern matches JPG and PNG files. Each of the two steps will train on one photo.
@@ -331,8 +336,10 @@ def test_explain_and_forget_name_the_steps_and_checkpoints(tmp_path, photos, cap
 dataset: photos
 workspace: {tmp_path}/workspace
 sources: [{{name: a, kind: folder, path: {tmp_path}/images}}]
+scores: []
+documents: {{level: 64}}
 tokenize: {{}}
-pack: {{packing: {{tokens_per_pack: 1200}}}}
+pack: {{packing: {{tokens_per_pack: 64}}}}
 train:
   steps: 2
   checkpoint_every: 1
