@@ -5,7 +5,6 @@ They run in another process with their own packages, which may conflict with our
 
 import itertools
 import json
-import os
 import pickle
 import re
 import subprocess
@@ -18,9 +17,18 @@ import yaml
 from PIL import Image
 
 from nextscale.pipelines.tools.commands.cli import main
+from tests.processes import run_code
 
 pytestmark = pytest.mark.integration
 
+SCRIPT = """
+import numpy, pickle, sys
+assert {module!r} not in sys.modules
+sys.path.insert(0, "packages")
+{program}
+with open("result", "wb") as file:
+    pickle.dump(result, file)
+"""
 OPEN_CLIP = """
 from types import SimpleNamespace
 from open_clip_train.data import get_wds_dataset
@@ -49,11 +57,9 @@ result = list(zip(processor.batch_decode(batch["input_ids"]), pixels))
 
 def load(package, program, *arguments):
     """Install a package in the current folder, run a program, and return its ``result``."""
-    install = ["pip", "install", "--quiet", "--no-deps", "--no-compile", "--target", "packages"]
+    install = ["uv", "pip", "install", "--quiet", "--no-deps", "--target", "packages"]
     subprocess.run([sys.executable, "-m", *install, package], check=True)
-    save = "with open('result', 'wb') as file: pickle.dump(result, file)"
-    command = [sys.executable, "-c", f"import numpy, pickle, sys\n{program}\n{save}", *arguments]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": "packages"}, check=True)
+    run_code(SCRIPT.format(module=package.partition("==")[0], program=program), *arguments)
     return pickle.loads(Path("result").read_bytes())
 
 
@@ -80,6 +86,8 @@ def export(format_, media, **source):
         "decide": {"rules": []},
         "documents": {"level": 64},
     }
+    if media == "image":
+        recipe["scores"] = []  # The default scores would load models.
     Path("mine.yaml").write_text(yaml.safe_dump(recipe))
     assert main(["curate", "mine.yaml"]) == 0
     assert main(["export", "mine.yaml", "--format", format_]) == 0
