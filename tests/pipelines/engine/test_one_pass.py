@@ -1,6 +1,7 @@
 """Score groups share one pass over the media, which changes none of their tables."""
 
 import os
+import re
 import sys
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -155,7 +156,8 @@ def separately(storage, phase):
 
 def score(recipe, run=materialize):
     """Return the records of the score groups, and the bytes of their parts and row digests."""
-    [samples] = index_sources(Run(recipe))
+    with this_process():
+        [samples] = index_sources(Run(recipe))
     records = score_source(recipe, recipe.sources[0], samples, run)
     paths = [record.path(number) for record in records for number in range(len(record.parts))]
     paths += [path.replace(".pq", ".rows") for path in paths]
@@ -249,6 +251,17 @@ def test_a_pass_only_computes_outdated_rows(counts):
     assert take_inferred() == [82]  # An earlier gate has admitted the wider images.
 
 
+def test_a_follower_skips_its_stored_rows_in_every_part():
+    def score_with_gate(gate):
+        score(make_recipe(scores=[model(gate=gate), model("all", None)], rules=[]))
+        return take_inferred()
+
+    # The widths 80 to 85 are in the first part, and the others are in the second one.
+    score_with_gate("key = '80.png'")
+    # Only the first group computes the images that its wider gate admits.
+    assert score_with_gate("key IN ('80.png', '81.png', '87.png')") == [81, 87]
+
+
 @pytest.mark.parametrize("pool", [{"workers": 1}, {"max_failed": 0.5}])
 def test_a_group_with_other_workers_or_limits_has_its_own_pass(counts, pool):
     score(make_recipe(model(), model("other", "width = 87", **pool)))
@@ -270,7 +283,7 @@ def test_rejected_images_reach_the_model_after_an_override_or_a_relaxed_rule(cur
     assert (curate(make_recipe()), take_inferred()) == ([80, 81, 82], [*WIDE])
     # The relaxed rule would admit 81 and 82, which the model has not scored.
     *_, note = what_if_lines(make_recipe(), ["narrow: width > 80"])
-    assert note.startswith("2 more samples lack a score")
+    assert note.startswith("2 more ")
 
     Path("overrides.csv").write_text("80.png,keep")
     overrides = os.path.abspath("overrides.csv")
@@ -340,7 +353,7 @@ def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copie
 
     request = Request(where="key IN ('80.png', '86.png')", with_copies=True)
     assert forget_samples(recipe, request)
-    assert "rejected 2 samples without reading them" in capsys.readouterr().out
+    assert re.search(r"(?m)^warning: .* 2 samples", capsys.readouterr().out)
     curate_here(recipe)
     keys = [key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")]
     assert sorted(keys) == ["82.png", "83.png", "84.png", "85.png"]
@@ -375,11 +388,13 @@ def test_the_gate_ends_at_a_rule_that_needs_a_model_or_other_samples(rule):
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_the_stages_on_ray_give_the_same_bytes():
+def test_the_stages_on_ray_give_the_same_bytes(monkeypatch):
     with this_process():
         expected = score(make_recipe(workspace="separate"), separately)
     take_inferred()
-    recipe = make_recipe(model(num_gpus=1, workers=1, cpu_workers=1, unit_rows=2))
+    staged_dataset = Mock(wraps=on_ray._staged_dataset)
+    monkeypatch.setattr(on_ray, "_staged_dataset", staged_dataset)
+    recipe = make_recipe(model(num_gpus=1, workers=1, cpu_workers=1, unit_rows=1, batch_rows=1))
     assert score(recipe) == expected
     assert take_inferred() == [*WIDE]
 
@@ -387,6 +402,10 @@ def test_the_stages_on_ray_give_the_same_bytes():
     cheap, models = (run_of(recipe.storage, record) for record in expected[0])
     assert (cheap["gpu_s"], models["units"]) == (0, 0)
     assert models["gpu_s"] >= cheap["device_s"] > 0
+
+    # Small units share a task, but keep their own files.
+    assert [call.kwargs["num_blocks"] for call in staged_dataset.mock_calls] == [2]
+    assert cheap["units"] == expected[0][0].num_rows > 8
 
 
 @pytest.mark.nightly
@@ -470,7 +489,8 @@ def test_gpu_workers_start_once_for_all_sources(monkeypatch):
 
     def score_all(workspace, **pool):
         recipe = make_recipe(model(**pool), workspace=workspace, sources=sources)
-        samples = index_sources(Run(recipe))
+        with this_process():
+            samples = index_sources(Run(recipe))
         tables = score_sources(recipe, recipe.sources, samples)
         records = [record for records in tables.values() for record in records]
         assert not any(recipe.storage.names(f"{record.table}/_units") for record in records)

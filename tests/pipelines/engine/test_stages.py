@@ -52,6 +52,7 @@ from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score_source
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from tests.pipelines.conftest import this_process
 
 # Workers cannot import a test module: its classes travel by value.
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -222,11 +223,14 @@ def test_no_operator_of_the_papers_recipes_gives_decoded_media_to_the_device():
             assert (unprepared, reads.intersection(TRANSIENT)) == ([], set())
 
 
-def score(recipe, workspace, run, operators, **pool):
+def score(recipe, workspace, operators, **pool):
+    """Return the recipe, the record and the parts of the scores. Only GPUs make this use Ray."""
     group = ScoreGroup(name="model", operators=operators, pool=Pool(**pool))
     recipe = replace(recipe, workspace=str(workspace), scores=(group,))
-    [samples] = index_sources(Run(recipe))
-    [record] = score_source(recipe, recipe.sources[0], samples, run)
+    with this_process():
+        [samples] = index_sources(Run(recipe))
+    with nullcontext() if group.pool.num_gpus else this_process():
+        [record] = score_source(recipe, recipe.sources[0], samples, materialize)
     parts = [recipe.storage.read(record.path(number)) for number in range(len(record.parts))]
     return recipe, record, parts
 
@@ -238,11 +242,11 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
         return Clarity(), model, Double(model)
 
     # The reference runs all operators in one stage, without a GPU.
-    *_, fused = score(recipe, tmp_path / "fused", materialize, operators(Width()))
+    *_, fused = score(recipe, tmp_path / "fused", operators(Width()))
     # The model kills its own process once in each of these three steps.
     model = Width(str(tmp_path), ("preprocess", "infer", "finish"))
-    pool = {"num_gpus": 1, "unit_rows": 3, "batch_rows": 2, "gpu_batch_rows": 6}
-    recipe, record, staged = score(recipe, tmp_path / "ws", materialize, operators(model), **pool)
+    pool = {"num_gpus": 1, "workers": 1, "unit_rows": 3, "batch_rows": 2, "gpu_batch_rows": 6}
+    recipe, record, staged = score(recipe, tmp_path / "ws", operators(model), **pool)
     assert staged == fused
     assert record.num_failed
     assert len(list(tmp_path.glob("killed-*"))) == 3
@@ -262,19 +266,6 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
     assert run["device_class"].endswith(" cuda")
     assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
     assert "busy: prepare " in busy_fractions(run, run["pool"])
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("ray_session")
-def test_small_units_share_a_task_but_keep_their_own_files(recipe, tmp_path, monkeypatch):
-    *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
-    datasets = Mock(wraps=on_ray._staged_dataset)
-    monkeypatch.setattr(on_ray, "_staged_dataset", datasets)
-    pool = {"num_gpus": 1, "workers": 1, "cpu_workers": 1, "unit_rows": 1, "batch_rows": 1}
-    recipe, record, staged = score(recipe, tmp_path / "ws", materialize, (Width(),), **pool)
-    assert staged == fused
-    assert [call.kwargs["num_blocks"] for call in datasets.mock_calls] == [2]
-    assert run_of(recipe.storage, record)["units"] == record.num_rows > 8
 
 
 def test_tasks_with_large_units_end_early_and_the_next_round_gives_them_fewer(monkeypatch):
@@ -306,11 +297,11 @@ def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(
     recipe, tmp_path, second_node
 ):
     # The reference runs all operators in one stage, without a GPU.
-    *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
+    *_, fused = score(recipe, tmp_path / "fused", (Width(),))
     # The model kills the second node's process during its second call of `infer`.
     model = Width(str(tmp_path), ("infer",), second_node.pid)
     pool = {"num_gpus": 1, "workers": 1, "unit_rows": 1, "batch_rows": 1}
-    *_, staged = score(recipe, tmp_path / "ws", materialize, (model,), **pool)
+    *_, staged = score(recipe, tmp_path / "ws", (model,), **pool)
     assert second_node.wait(60) == -signal.SIGKILL
     assert staged == fused
 
