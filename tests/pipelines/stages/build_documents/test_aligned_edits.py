@@ -16,7 +16,7 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines import recipes
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.reports.report import write_report
-from tests.pipelines.stages.saved_projects import build_project, restore_project
+from tests.pipelines.saved_projects import build_project, restore_project
 
 SIZE = (256, 256)  # This is the starter's level, so every crop is smaller than the level.
 

@@ -25,7 +25,7 @@ from nextscale.pipelines.stages.pack.packed_versions import find_outdated
 from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent
 from tests.pipelines.mix_audit.project import TOKENIZER
 from tests.pipelines.projects import command, save_recipe, select
-from tests.pipelines.stages.saved_projects import build_project, restore_project
+from tests.pipelines.saved_projects import build_project, restore_project
 
 BALANCE = {"by": "metadata ->> 'subject'"}
 PACKS = "workspace/packs/pool-64"

@@ -9,7 +9,7 @@ import pytest
 import nextscale
 from nextscale.infra.training.log import read_log
 from tests.pipelines.projects import TINY_MODEL, command, save_recipe, save_rows, select
-from tests.pipelines.stages.saved_projects import build_project, restore_project
+from tests.pipelines.saved_projects import build_project, restore_project
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
 NUM_TEXTS = 24

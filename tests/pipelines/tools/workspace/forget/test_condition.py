@@ -1,6 +1,5 @@
 """`forget --where` selects from all that is stored, and says what it cannot test."""
 
-from contextlib import chdir
 from pathlib import Path
 
 import pyarrow.parquet as pq
@@ -17,7 +16,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
-from tests.pipelines.tools.workspace.forget.saved_folder import SavedFolder
+from tests.pipelines.saved_projects import build_project, restore_project
 
 pytestmark = pytest.mark.integration
 ANNA = "caption LIKE 'Anna%'"
@@ -38,16 +37,15 @@ def photos(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def exported_once(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("project")
-    with chdir(folder):
+    with build_project(tmp_path_factory) as folder:
         export(save_photos())
-    return SavedFolder(folder)
+    return folder
 
 
 @pytest.fixture
 def exported(exported_once, monkeypatch):
     """Change to a project in which the photos are curated and exported."""
-    monkeypatch.chdir(exported_once.restore())
+    restore_project(exported_once, monkeypatch)
 
 
 def expire_versions():

@@ -8,6 +8,7 @@ import pytest
 from PIL import Image
 
 from tests.pipelines.projects import command, save_recipe, save_rows, select
+from tests.pipelines.saved_projects import build_project, restore_project
 from tests.tiers import nightly_except
 from tests.upgrades.stand_in import StandIn, draw_pattern, read_number
 from tests.upgrades.write_workspace import write_clip
@@ -22,17 +23,23 @@ SOURCES = {  # These sources read an export with the given options.
 }
 
 
-@pytest.fixture(autouse=True)
-def photos(tmp_path, monkeypatch):
+@pytest.fixture(scope="module")
+def curated_photos(tmp_path_factory):
     """Write and curate three photographs with EXIF data, which exports remove."""
-    monkeypatch.chdir(tmp_path)
-    Path("photos").mkdir()
     exif = Image.Exif()
     exif[271] = "Camera"
-    for number in range(3):
-        draw_pattern(number, side=96).save(f"photos/{number}.jpg", exif=exif)
-        Path(f"photos/{number}.txt").write_text(f"Add a square to pattern {number}.")
-    command("curate", save_recipe("photos"))
+    with build_project(tmp_path_factory) as folder:
+        Path("photos").mkdir()
+        for number in range(3):
+            draw_pattern(number, side=96).save(f"photos/{number}.jpg", exif=exif)
+            Path(f"photos/{number}.txt").write_text(f"Add a square to pattern {number}.")
+        command("curate", save_recipe("photos"))
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def project(curated_photos, monkeypatch):
+    restore_project(curated_photos, monkeypatch)
 
 
 @pytest.fixture
@@ -74,7 +81,9 @@ def test_edits_behind_two_exports_are_removed_for_good(options, server):
     generate_edits(server, "instructions")
     assert count_generated_images() == 3
 
-    assert "also removes other samples" in command("forget", "photos.yaml", *REQUEST, status=2)
+    refusal = command("forget", "photos.yaml", *REQUEST, status=2)
+    assert "--yes" in refusal
+    assert "--with-copies" in refusal
     command("forget", "photos.yaml", *REQUEST, "--yes", "--verify")
     assert patterns_in("inputs") == patterns_in("edits") == [0, 2]
     assert count_generated_images() == 2
@@ -131,9 +140,9 @@ def test_the_origin_of_a_requested_edit_needs_a_decision(server):
     command("export", "photos.yaml", "--output", "export", "--format", "parquet")
     generate_edits(server, "export/data")
     request = ("--where", "source = 'edits' AND caption LIKE '%pattern 1.'")
-    assert "(photos/1.jpg): add --with-copies" in command(
-        "forget", "edits.yaml", *request, status=2
-    )
+    refusal = command("forget", "edits.yaml", *request, status=2)
+    assert "(photos/1.jpg)" in refusal
+    assert "--keep-copies" in refusal
     command("forget", "edits.yaml", *request, "--with-copies")
     assert patterns_in("photos") == patterns_in("edits") == [0, 2]
 
@@ -154,7 +163,8 @@ def test_a_sample_that_has_another_origin_by_now_returns():
 def test_a_clip_is_removed_from_a_source_that_reads_its_export():
     def curate_clips(name):
         scores = [{"name": "heuristics", "operators": ["clarity"]}]
-        sections = {"media": "video", "scores": scores, "frames": {"flow": {"method": "dis"}}}
+        frames = {"flow": {"method": "dis", "short_side": 128}}
+        sections = {"media": "video", "scores": scores, "frames": frames}
         command("curate", save_recipe(name, **sections))
 
     Path("videos").mkdir()
