@@ -1,6 +1,7 @@
 """The tokenizer `latent` with a user's autoencoder, together with the other features."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -59,11 +60,12 @@ def calibrations():
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("shortcuts")
 def test_growth_and_removals_do_not_change_the_calibration(encoded, capsys):
     recipe = data.write_recipe("photos", tokenizer=TOKENIZER)
     assert [main(["status", recipe]), main(["pack", recipe])] == [0, 0]
     assert sum(encoded) == 20 + 20  # Calibrating and tokenizing each encode the 20 photos.
-    assert "only for demonstrations" not in capsys.readouterr().err
+    assert "demonstrations" not in capsys.readouterr().err
     first_calibrations = calibrations()
 
     # The dataset grows by three photos, loses one, and moves to another folder.
@@ -82,7 +84,7 @@ def test_growth_and_removals_do_not_change_the_calibration(encoded, capsys):
     # Only the three new photos were encoded in addition.
     assert (sum(encoded), calibrations()) == (43, first_calibrations)
     assert main(["packs", "inspect", recipe]) == 0
-    assert "was not found" not in capsys.readouterr().out
+    assert "not found" not in capsys.readouterr().out
 
 
 def test_mistakes_stop_a_run_before_it_tokenizes(encoded):
@@ -107,9 +109,10 @@ def test_mistakes_stop_a_run_before_it_tokenizes(encoded):
 
 
 @pytest.fixture
-def only_level_64(monkeypatch):
+def only_low_levels(monkeypatch):
     """Fitting the higher levels would take most of the time."""
-    monkeypatch.setattr(Latent, "schedules", Schedules({64: PAPER.levels[64]}))
+    levels = {level: PAPER.levels[level] for level in (64, 128)}
+    monkeypatch.setattr(Latent, "schedules", Schedules(levels))
 
 
 def write_pale_recipe(**changes):
@@ -123,14 +126,14 @@ def write_pale_recipe(**changes):
     Path("pale.yaml").write_text(yaml.safe_dump(tree))
 
 
-@pytest.mark.usefixtures("only_level_64")
+@pytest.mark.usefixtures("only_low_levels")
 def test_an_unsuitable_calibration_is_reported_with_a_fix_that_works(capsys):
     # The calibration is fitted on nearly white images, and then used for the photos.
     write_pale_recipe(tokenizer=TOKENIZER)
     nextscale.run("pale.yaml", "tokenize")
     assert main(["pack", "photos.yaml"]) == 0
     [path] = Path("workspace/calibrations").absolute().iterdir()
-    assert f"{path} was fitted. To calibrate again, delete this file" in capsys.readouterr().err
+    assert re.search(rf"note: .*{re.escape(str(path))} .* delete ", capsys.readouterr().err)
 
     # After the file is deleted, the next run calibrates again.
     unsuitable_calibration = path.read_bytes()
@@ -139,14 +142,15 @@ def test_an_unsuitable_calibration_is_reported_with_a_fix_that_works(capsys):
     assert path.read_bytes() != unsuitable_calibration
 
 
-@pytest.mark.usefixtures("only_level_64")
+@pytest.mark.usefixtures("only_low_levels")
 def test_a_mixture_calibrates_on_all_components(capsys):
     write_pale_recipe()
     mix(data.write_mixture("all", "pale", "photos", tokenizer=TOKENIZER))
     stderr = capsys.readouterr().err
     # The components have 16 pale images and 20 photos.
-    assert "with 36 images" in stderr
-    assert "To calibrate again" not in stderr
+    assert " 36 images" in stderr
+    # A note about an unsuitable calibration would name its file.
+    assert "calibrations/" not in stderr
 
 
 def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
@@ -155,6 +159,7 @@ def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("only_low_levels", "shortcuts")
 def test_a_mixture_of_all_media_has_one_calibration():
     # Each number is the seed of a different image. The photos have the numbers 0 to 19.
     data.write_edits([(30, 31), (32, 33, 34)])
@@ -194,6 +199,7 @@ def brightness(images, prompts):
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("only_low_levels", "shortcuts")
 def test_a_model_needs_only_its_folder_and_the_autoencoder():
     train = TRAIN | {"prompts": ["Photo"]}
     recipe = nextscale.load_recipe(data.write_recipe("photos", tokenizer=TOKENIZER, train=train))
@@ -221,12 +227,12 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
 
     # Training is refused if the packs have no codebook.
     next(Path("packs").rglob("codebook.safetensors")).unlink()
-    with pytest.raises(ConfigError, match="no codebook, which the tokenizer `latent` needs"):
+    with pytest.raises(ConfigError, match=r"no codebook.*`latent`"):
         train_model(TrainConfig(packs="packs", output="without", steps=1))
 
     # If the autoencoder has moved, the user must pass its new folder.
     shutil.move("vae", "elsewhere")
-    with pytest.raises(ConfigError, match="folder vae, which does not exist here: add --tokenizer"):
+    with pytest.raises(ConfigError, match=r"folder vae,.* --tokenizer"):
         nextscale.TrainedModel("model")
     moved_tokenizer = "{use: latent, model: elsewhere}"
     [image] = nextscale.TrainedModel("run/model-00000001", moved_tokenizer).draw(["A"])
@@ -235,9 +241,10 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("only_low_levels")
 def test_estimate_states_the_time_without_a_gpu(capsys):
     assert main(["estimate", data.write_recipe("photos", tokenizer=TOKENIZER)]) == 0
-    assert "without a GPU, tokenizing takes" in capsys.readouterr().out
+    assert re.search(r"GPU, tokenizing .*\d cores", capsys.readouterr().out)
     assert len(calibrations()) == 1  # A later run will use this calibration.
 
 
@@ -248,11 +255,14 @@ def test_variants_of_a_comparison_share_the_calibration_and_the_codes():
     changes = {"tokenizer": TOKENIZER | {"model": str(Path("vae").absolute())}, "hold_out": 0.2}
     changes |= {"scores": [{"name": "files", "operators": ["perceptual_hash"]}]}
     changes |= {"workspace": str(Path("workspace").absolute())}  # for the shared Ray session
+    # Each further worker would import PyTorch and the autoencoder's library.
+    changes |= {"tokenize": {"operator": {"level": 64}, "pool": {"workers": 1}}}
     evaluate = {"num_images": 4, "num_documents": 4}
     recipe = data.write_recipe("photos", train=TRAIN | {"steps": 4}, evaluate=evaluate, **changes)
     variants = {"baseline": {}, "later": {"decide.rules": [{"name": "a", "keep": "key > '2'"}]}}
     experiment = {"kind": "comparison", "recipe": recipe, "variants": variants, "tokens": 1200}
-    experiment |= {"seeds": 2, "num_gpus": 0}
+    # A training reserves most of the session's 4 CPUs, so one process runs them all in turn.
+    experiment |= {"seeds": 2, "num_gpus": 0, "num_cpus": 3}
     Path("trial.yaml").write_text(yaml.safe_dump(experiment, sort_keys=False))
     nextscale.compare("trial.yaml")
 

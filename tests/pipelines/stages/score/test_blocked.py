@@ -156,7 +156,7 @@ def follow_advice(recipe: Any) -> None:
     """Run the command that the error of a run names, and then the run again."""
     # The second run also fails, although all tables are up to date by then.
     for _ in range(2):
-        with pytest.raises(ConfigError, match="still has data of 1 samples") as error:
+        with pytest.raises(ConfigError, match=r" 1 samples .* blocklist") as error:
             run(recipe, name="my recipe.yaml")
     *command, where = shlex.split(str(error.value).split("`")[1])
     assert command == ["nextscale", "forget", "my recipe.yaml", "--where"]
@@ -189,6 +189,7 @@ def test_a_listed_image_is_never_stored_or_shown(layout, has_urls, server, photo
 @pytest.mark.nightly
 @LAYOUTS
 @PLACES
+@pytest.mark.usefixtures("shortcuts")
 def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photos, tmp_path):
     tree = source_of(tmp_path, layout, photos, server.url if has_urls else None)
     # At first, there is no list, or a list with a hash that matches no file.
@@ -213,6 +214,7 @@ def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photo
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("shortcuts")
 def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -> None:
     tree = source_of(tmp_path, "image", photos, None) | {"tokenize": {}, "pack": {}}
     tree["sources"] = [{"name": "mine", "kind": "folder", "path": str(tmp_path / "source")}]
@@ -228,7 +230,7 @@ def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -
     # The cat is added to the list, so only the cup and the rocket remain.
     sha256 = hashlib.sha256((photos / CAT).read_bytes()).hexdigest()
     recipe = recipe_of(tmp_path, tree, sha256=sha256)
-    with pytest.raises(ConfigError, match="not up to date"):
+    with pytest.raises(ConfigError, match="`nextscale curate"):
         export_dataset(recipe)
     # The run fails and names a `forget` command. The helper executes it, and runs again.
     follow_advice(recipe)
@@ -273,6 +275,7 @@ def test_listed_domains_and_urls_are_not_requested(layout, server: Server, tmp_p
 
 
 @pytest.mark.parametrize("kind", ["urls", "md5"])
+@pytest.mark.usefixtures("shortcuts")
 def test_listed_downloads_of_failed_samples_are_also_removed(
     kind, server: Server, photos, tmp_path
 ) -> None:

@@ -6,8 +6,10 @@ import re
 import shutil
 from pathlib import Path
 
+import av
 import pytest
 import yaml
+from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -20,6 +22,8 @@ from tests.chat_server import chat_server, completion
 from tests.operators.conftest import model, save_clip
 
 __all__ = ["model", "save_clip"]
+
+pytestmark = pytest.mark.usefixtures("keep_models")
 
 IMAGE = (
     "perceptual_hash clarity borders colour aesthetics topics image_embedding similarity screen "
@@ -71,14 +75,27 @@ def parameters(model, tmp_path_factory):
         }
 
 
+@pytest.fixture(scope="module")
+def pan_video(photos, tmp_path_factory):
+    """A video of 4 s, in which the camera pans over a photograph."""
+    path = tmp_path_factory.mktemp("video") / "pan.mp4"
+    with Image.open(photos / "china.jpg") as photo, av.open(str(path), "w") as video:
+        stream = video.add_stream("libx264", rate=4, width=256, height=256)
+        for left in range(0, 128, 8):
+            frame = photo.crop((left, 100, left + 256, 356))
+            video.mux(stream.encode(av.VideoFrame.from_image(frame)))
+        video.mux(stream.encode())
+    return path
+
+
 @pytest.fixture
-def make_tree(parameters, photos, demo_clips, tmp_path):
+def make_tree(parameters, photos, pan_video, tmp_path):
     """Return a recipe with these operators in one group, and a source with one sample."""
     folder = tmp_path / "source"
     folder.mkdir()
     caption = 'A cat that says "hello" to everyone in the room.'
     shutil.copy(photos / "chelsea.png", folder / "a.png")
-    (folder / "b.mp4").write_bytes(demo_clips["china_pan.mp4"].data)
+    shutil.copy(pan_video, folder / "b.mp4")
     for name in ("a.txt", "b.txt"):
         (folder / name).write_text(caption)
     row = {"text": caption, "texts": [caption, None], "images": [None, "a.png"]}
@@ -95,7 +112,7 @@ def make_tree(parameters, photos, demo_clips, tmp_path):
         (folder / "rows.jsonl").write_text(json.dumps(chat if media == "conversation" else row))
         source = {"name": "s", "kind": kinds.get(media, "folder"), "path": str(folder)}
         operators = [{"use": name, **settings.get(name, {})} for name in names]
-        return {
+        tree = {
             "media": media,
             "dataset": "d",
             "workspace": str(tmp_path / "workspace"),
@@ -103,6 +120,12 @@ def make_tree(parameters, photos, demo_clips, tmp_path):
             "scores": [{"name": "embeddings", "operators": operators}],
             "decide": {"rules": [{"name": "a", "keep": f"{MEASURES.get(media, 'width')} > 0"}]},
         }
+        # The stages after the scores get their cheapest settings.
+        if media != "text":
+            tree["documents"] = {"level": 64}
+        if media == "video":
+            tree["frames"] = {"flow": {"method": "dis"}}
+        return tree
 
     return make
 

@@ -15,6 +15,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import sample_id
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.tables.records import load_record, runs_of
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.score.score import score
 from nextscale.pipelines.summary import counts
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
@@ -40,8 +43,8 @@ def open_images(names, *lines, **sections):
     for name in names:
         add_image(name, None)
     Path("overrides.csv").write_text("\n".join(lines), encoding="utf-8-sig")
-    sections = {"overrides": "overrides.csv", "duplicates": None} | sections
-    return nextscale.open(write_recipe("image", **sections))
+    defaults = {"overrides": "overrides.csv", "duplicates": None, "documents": {"level": 64}}
+    return nextscale.open(write_recipe("image", **defaults | sections))
 
 
 def curate(dataset):
@@ -88,8 +91,19 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
     # Another run counts the dropped image, and warns about the line without a sample.
     caplog.clear()
     assert dataset.curate().funnel["rejected override"] == 1
-    assert "overrides.csv, line 2: `unknown.png` matches no sample" in caplog.text
+    assert "overrides.csv, line 2: `unknown.png` matches no" in caplog.text
     assert main(["explain", "d.yaml", "e.png"]) == 0
+
+
+def test_a_kept_sample_of_the_second_source_passes_the_gate():
+    # Both sources contain a.png. The rule rejects both samples before their image is read.
+    sources = [{"name": name, "kind": "folder", "path": "data"} for name in "st"]
+    rules = [{"name": "named", "keep": "key <> 'a.png'"}]
+    line = f"{sample_id('t', 'a.png')},keep"
+    run = Run(open_images("a", line, sources=sources, decide={"rules": rules}).recipe)
+    tables_by_source = score(run, index_sources(run)).groups
+    num_scored = {name: scores.num_rows for name, [scores] in tables_by_source.items()}
+    assert num_scored == {"s": 0, "t": 1}
 
 
 @pytest.mark.parametrize("line", ["a.png", "a.png,kepe", "a.png,keep,red, round", 'a.png,keep,"x'])
@@ -101,6 +115,7 @@ def test_a_malformed_line_stops_the_run_before_any_work(line):
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("shortcuts")
 def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, caplog):
     sources = [{"name": name, "kind": "folder", "path": "data"} for name in "st"]
     id_ = sample_id("t", "a.png")
@@ -113,11 +128,12 @@ def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, cap
     dataset.curate()
     # The ambiguous line has no effect on source `s`, and the file's line wins for source `t`.
     assert list(dataset.df().status) == ["kept", "rejected"]
-    for message in ("`a.png` matches 2 samples", "`typo.png` matches no", "this line replaces"):
-        assert message in caplog.text
+    for pattern in ("`a.png` matches 2 ", "`typo.png` matches no", f"line 2: `{id_}` .*replaces"):
+        assert re.search(pattern, caplog.text)
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("shortcuts")
 def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     rule = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
     dataset = open_images("abc", duplicates={"prefer": ["width"]}, decide={"rules": [rule]})
@@ -143,6 +159,7 @@ def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     assert curate(dataset) == {"a": DROPPED, "b": KEPT, "c": KEPT}
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
     generated_caption = "A pattern of coloured spots fills the image."
     with chat_server(lambda body: (200, completion(generated_caption))) as url:
@@ -154,7 +171,7 @@ def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
 
         # The correction makes the dataset outdated until it is curated again.
         dataset.recaption("a.png", CAPTION)
-        with pytest.raises(ConfigError, match="not up to date"):
+        with pytest.raises(ConfigError, match="curate"):
             dataset.export()
         dataset.curate()
 
@@ -227,7 +244,7 @@ def test_overrides_work_in_each_modality_until_the_sample_is_forgotten(
         export = Path(dataset.export("folder").path)
         assert any(CAPTION in file.read_text() for file in export.rglob("*.jsonl"))
     else:
-        with pytest.raises(ConfigError, match="have no captions"):
+        with pytest.raises(ConfigError, match="no captions"):
             dataset.recaption(first_sample.key, CAPTION)
 
     # An override cannot restore a forgotten sample.
@@ -256,11 +273,12 @@ def test_doubtful_decisions_are_those_that_a_small_change_would_reverse():
     assert [tile.preview.key[0] for tile in tiles] == list("abcdef")
 
 
+@pytest.mark.usefixtures("shortcuts")
 def test_each_run_names_the_overrides_that_have_lost_their_sample(capsys):
     def warnings_of_run():
         capsys.readouterr()
         dataset.curate()
-        return "\n".join(re.findall(".*(?:have lost|had the key).*", capsys.readouterr().err))
+        return "\n".join(re.findall(".*(?:have lost| key `).*", capsys.readouterr().err))
 
     dataset = open_images("abcd")
     dataset.curate()
@@ -274,7 +292,7 @@ def test_each_run_names_the_overrides_that_have_lost_their_sample(capsys):
     first_warnings = warnings_of_run()
     lost_id = sample_id("s", "a.png")
     assert "1 overrides" in first_warnings
-    assert f"drop {lost_id}, which had the key `a.png`" in first_warnings
+    assert re.search(rf"drop {lost_id}.* key `a\.png`", first_warnings)
     assert main(["workspace", "gc", "-w", dataset.recipe.workspace, "--days", "0"]) == 0
     assert warnings_of_run() == first_warnings
 

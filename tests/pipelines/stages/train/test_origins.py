@@ -10,10 +10,9 @@ import pytest
 import nextscale
 from nextscale.infra.training.log import read_log
 from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, save_rows, select
-from tests.processes import run_code
 
-pytestmark = pytest.mark.integration
-SETTINGS = {"epochs": 100, "zero_stage": 0, "model": TINY_MODEL}
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
+SETTINGS = {"epochs": 100, "zero_stage": 0, "num_threads": 1, "model": TINY_MODEL}
 
 
 @pytest.fixture(autouse=True)
@@ -21,16 +20,10 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def in_process(*arguments):
-    """Run a command in another process, because DeepSpeed changes global state."""
-    code = "from nextscale.pipelines.tools.commands.cli import main; os.chdir(sys.argv[1])\n"
-    return run_code(f"{code}sys.exit(main(sys.argv[2:]))", Path.cwd(), *arguments)
-
-
 def train(packs, output, steps, **settings):
     settings |= {"kind": "decoder_training", "output": output, "steps": steps} | SETTINGS
     Path("training.yaml").write_text(json.dumps(settings | {"packs": f"workspace/packs/{packs}"}))
-    in_process("train", "training.yaml")
+    command("train", "training.yaml")
 
 
 def pack_texts(name, num_texts, *changes, **sections):
@@ -50,13 +43,13 @@ def test_forget_names_the_later_stages_that_have_seen_a_sample():
     pack_texts("manuals", 1)
     train("web-256", "first", 2, checkpoint_every=1)
     for step in (1, 2):
-        in_process("model", "export", f"first/checkpoints/step-{step:08d}", f"model-{step}")
+        command("model", "export", f"first/checkpoints/step-{step:08d}", f"model-{step}")
     shutil.move("model-2", "moved")
 
     # `early` starts from step 1 of `first`. `second` starts from step 2, and `third` from `second`.
     train("manuals-256", "early", 1, initialise_from="model-1")
     train("manuals-256", "second", 1, initialise_from="moved")
-    in_process("model", "export", "second/checkpoints/step-00000001", "model-3")
+    command("model", "export", "second/checkpoints/step-00000001", "model-3")
     train("manuals-256", "third", 1, initialise_from="model-3")
     # The card of the last checkpoint names the run at the start of the chain.
     [first_id] = select("SELECT run_id FROM training_runs WHERE starts_from IS NULL")
@@ -92,7 +85,7 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
     # The weights stay the same, so only other documents can change the validation loss.
     settings = SETTINGS | {"steps": 1, "learning_rate": 1e-12, "restrict_text_vocabulary": True}
     web = pack_texts("web", 24, hold_out=hold_out, train=settings)
-    in_process("train", web)
+    command("train", web)
     [(run, pin)] = select("SELECT training_run, pin FROM training_runs")
 
     # Another split replaces the packs, and garbage is collected.
@@ -101,13 +94,13 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
 
     # The run resumes on its pinned packs.
     pin = Path("workspace", pin).resolve()
-    output = in_process("train", web, "hold_out=0.5", f"train.packs={pin}", "train.steps=2")
+    output = command("train", web, "hold_out=0.5", f"train.packs={pin}", "train.steps=2")
     first_validation, second_validation = (
         entry.get("validation") for entry in read_log(f"workspace/{run}/log.jsonl")
     )
     if not hold_out:
         # The pinned packs had no validation packs, so the run does not use the new ones.
-        assert (second_validation, "is not validated" in output) == (None, True)
+        assert (second_validation, "not validated" in output) == (None, True)
         return
     assert second_validation["loss"] == pytest.approx(first_validation["loss"], abs=1e-6)
     validation = nextscale.open_packs(str(pin).replace("web-256", "web-256-validation"))
@@ -119,15 +112,16 @@ def test_forget_still_names_a_run_whose_folder_another_run_has_reused():
     web = pack_texts("web", 2)
     pack_texts("manuals", 1)
     # The arguments of `train` are the packs, the output folder and the number of steps.
-    train("web-256", "run", 2)
+    train("web-256", "run", 2, restrict_text_vocabulary=True)
     [run_id] = select("SELECT run_id FROM training_runs")
 
     # The run is archived, and a run on other data takes its folder.
     shutil.move("run", "archive")
-    train("manuals-256", "run", 1)
+    train("manuals-256", "run", 1, restrict_text_vocabulary=True)
     output = command("forget", web, "--where", "source = 'web'")
-    # The output lists only the first run as having seen the samples.
-    assert re.findall(r"have seen the samples.*run id (\w+)", output) == [run_id]
+    # The output lists only the first run, whose models have seen the samples from step 1 on.
+    assert re.findall(r"run id (\w+)", output) == [run_id]
+    assert re.search(rf"step 1 .*{run_id}", output)
 
     # Releasing the folder removes the traces of both runs.
     command("workspace", "gc", web, "--release", "run")

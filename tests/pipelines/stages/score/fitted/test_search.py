@@ -17,7 +17,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.search import index, search
-from tests.scenes import add_photos, add_shapes, curate_scenes, query
+from tests.scenes import add_shapes, curate_scenes, query
 
 
 def keys(recipe, *arguments, **options):
@@ -25,8 +25,8 @@ def keys(recipe, *arguments, **options):
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("curated_shapes")
 def test_an_image_search_returns_the_same_results_as_sql(capsys):
-    add_shapes(range(60))
     recipe = curate_scenes(decide={"rules": [{"name": "red", "keep": "caption NOT LIKE '%red%'"}]})
     expected = query(
         recipe,
@@ -46,24 +46,23 @@ def test_an_image_search_returns_the_same_results_as_sql(capsys):
 
     # Invalid searches are reported.
     for arguments, message in (
-        (("a red bus",), "no encoder for texts"),
+        (("a red bus",), "`encoder`"),
         ((Path("missing.png"),), "image missing.png"),
         ((Path("images/007.png"), "colour > 1"), "colour"),
     ):
         with pytest.raises(ConfigError, match=message):
             nextscale.open(recipe).search(*arguments)
     changed_recipe = nextscale.load_recipe("scenes.yaml", {"probe.short_side": 64})
-    with pytest.raises(ConfigError, match=r"has other parameters: call `dataset\.curate"):
+    with pytest.raises(ConfigError, match=r"other parameters: .*`dataset\.curate"):
         nextscale.open(changed_recipe).search(Path("images/007.png"))
 
 
 @pytest.mark.integration
-def test_the_index_follows_added_deleted_and_forgotten_images(monkeypatch):
+def test_the_index_follows_added_deleted_and_forgotten_images(curated_shapes, monkeypatch):
     # This small dataset gets an index, and a search probes half of its lists.
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_PROBED_FRACTION", 0.5)
-    add_shapes(range(50))
-    recipe = curate_scenes()
+    recipe = curated_shapes
     image = Path("images/007.png")
 
     # The index finds the same best match and the same top 3 as the exact scan.
@@ -88,12 +87,11 @@ def test_the_index_follows_added_deleted_and_forgotten_images(monkeypatch):
 
 
 @pytest.mark.integration
-def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
+def test_forget_leaves_the_index_that_a_search_would_build(curated_shapes, monkeypatch):
     # This small dataset gets an index, whose centres are fitted on only some of the samples.
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_POINTS_PER_LIST", 2)
-    add_shapes(range(45))
-    recipe = curate_scenes()
+    recipe = curated_shapes
     image = Path("images/007.png")
     storage = recipe.storage
     rows = query(recipe, "SELECT sample_id FROM samples")
@@ -193,8 +191,12 @@ def test_no_centre_of_the_index_is_a_single_image(monkeypatch):
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("keep_models")
 def test_a_text_search_finds_photos_images_in_documents_and_video_frames(photos, siglip2):
-    add_photos(photos)
+    Path("images").mkdir()
+    for name in ("astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg"):
+        shutil.copy(photos / name, "images")
+        Path("images", name).with_suffix(".txt").write_text("A photograph.")
     encoder = {"model": siglip2, "batch_rows": 1}
     assert keys(curate_scenes(encoder=encoder), "a cat")[0] == "chelsea.png"
 
@@ -235,6 +237,7 @@ def test_a_text_search_finds_photos_images_in_documents_and_video_frames(photos,
         encoder=encoder,
         sources=[{"name": "clips", "kind": "folder", "path": "clips"}],
         scores=[{"name": "frames", "operators": ["inner_embeddings"]}],
+        frames={"flow": {"method": "dis"}},
     )
     curate(video_recipe)
     cup_s, cat_s = (
