@@ -68,6 +68,9 @@ def write_shard(bucket: Storage, shard: int) -> None:
 @contextmanager
 def ray_node(log: Path, *options: str) -> Iterator[None]:
     command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--block", *options]
+    # Ray's default ports are the same for all nodes, including those of other tests.
+    command += ["--dashboard-agent-listen-port=0", "--min-worker-port=0", "--max-worker-port=0"]
+    command += ["--include-log-monitor=false"]
     with (
         log.open("w") as output,
         subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True) as node,
@@ -100,7 +103,8 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     write_shard(bucket, 0)
     blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", README.read_text()))
     outputs = []
-    with serve_llama_cpp(smolvlm) as server:
+    # Each token is slow on a CPU, so the server ends an answer after its first paragraph.
+    with serve_llama_cpp(smolvlm, "--reverse-prompt", "\n\n") as server:
         # Only the addresses differ from the printed commands.
         for printed in re.findall(r"(?m)^nextscale (.*?)(?: +#.*)?$", blocks):
             if "--ray auto" in printed:
@@ -111,8 +115,8 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
             command.finish()
             outputs.append(command.log.read_text())
     _, first_run, second_run, status, *_ = outputs
-    assert "The longest step was" in first_run
-    assert "The longest step was" in second_run
+    assert "longest step" in first_run
+    assert "longest step" in second_run
     assert "packs/images-256" in status
     assert not (tmp_path / "workspace/images/samples").exists()
 

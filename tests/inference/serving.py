@@ -1,6 +1,7 @@
 """Start real inference servers on this machine, and write recipes that ask them."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -48,8 +49,8 @@ def serve(command: list[Any], environment: dict[str, str] | None = None) -> Iter
 
 
 @contextmanager
-def serve_llama_cpp(smolvlm: str) -> Iterator[str]:
-    """Run the server of llama.cpp with this SmolVLM, and yield its `base_url`."""
+def serve_llama_cpp(smolvlm: str, *options: str) -> Iterator[str]:
+    """Run the server of llama.cpp with SmolVLM and these options, and yield its `base_url`."""
     program = installed_program("llama", "llama-server")
     # The package gguf is installed together with the server.
     from nextscale.tests.inference.smolvlm_gguf import convert_smolvlm
@@ -58,10 +59,12 @@ def serve_llama_cpp(smolvlm: str) -> Iterator[str]:
         text = Path(folder, "text.gguf")
         vision = Path(folder, "vision.gguf")
         convert_smolvlm(find_checkpoint(smolvlm).download(), text, vision)
-        command = [program, "--model", text, "--mmproj", vision, "--alias", smolvlm]
+        command = [program, "--model", text, "--mmproj", vision, "--alias", smolvlm, *options]
         command += "--ctx-size 2048 --parallel 1 --threads 1 --no-warmup".split()
         command += "--flash-attn off --cache-type-k f32 --cache-type-v f32".split()
-        with serve(command) as url:
+        # The generic CPU build has no AVX, so its vision encoder is much faster with MKL's BLAS.
+        variables = {"MTMD_BACKEND_DEVICE": "BLAS", "MKL_THREADING_LAYER": "SEQUENTIAL"}
+        with serve(command, os.environ | variables) as url:
             yield url
 
 

@@ -5,10 +5,14 @@ from collections.abc import Iterator
 import pytest
 
 import nextscale
+from nextscale.infra import config
 from nextscale.tests.inference.serving import serve_llama_cpp, write_recipe
 from nextscale.tests.pipelines.tools.workspace.starter_data import write_edit, write_event
 
 pytestmark = pytest.mark.nightly
+
+# The model describes the test images of a server's trial until it reaches its limit of tokens.
+MAX_TOKENS = 100
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +51,8 @@ def test_the_video_starter_gets_an_answer_for_each_frame(base_url, smolvlm, phot
     output = tmp_path / "videos.yaml"
     nextscale.init("videos", tmp_path / "videos", output, server=base_url)
     # The server has one thread, and answers one request at a time.
-    dataset = nextscale.open(output, {"transitions.operator.concurrency": 1})
+    changes = {"transitions.operator.concurrency": 1, "transitions.operator.max_tokens": MAX_TOKENS}
+    dataset = nextscale.open(output, changes)
     dataset.curate()
 
     [clip] = dataset.sql("SELECT * FROM captions JOIN frames USING (sample_id)").to_dict("records")
@@ -62,7 +67,11 @@ def test_the_video_starter_gets_an_answer_for_each_frame(base_url, smolvlm, phot
 def test_the_pair_starter_follows_the_ratings_of_the_judge(base_url, siglip2, photos, tmp_path):
     (tmp_path / "edits").mkdir()
     write_edit(photos, tmp_path / "edits")
-    dataset = nextscale.init("pairs", tmp_path / "edits", tmp_path / "pairs.yaml", server=base_url)
+    output = tmp_path / "pairs.yaml"
+    nextscale.init("pairs", tmp_path / "edits", output, server=base_url)
+    [judge] = config.read(output)["scores"][-1]["operators"]
+    changes = {"scores.judge.operators": [judge | {"max_tokens": MAX_TOKENS}]}
+    dataset = nextscale.open(output, changes)
     dataset.curate()
 
     [edit] = dataset.df().to_dict("records")
