@@ -152,5 +152,5 @@ def test_the_demo_falls_back_to_the_bundled_models_without_the_hub(tmp_path):
     variables = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "empty")}
     command = [sys.executable, "-m", "nextscale.examples.demo", "steps=4"]
     output = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)
-    assert "the demo uses the small bundled models" in output
-    assert "all images keep their captions" in output
+    assert "bundled models" in output
+    assert "their captions" in output

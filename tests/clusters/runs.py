@@ -1,21 +1,26 @@
-"""A small dataset on S3, and commands that run in their own process."""
+"""A small dataset on S3, and commands that run in their own process or in this one."""
 
 import hashlib
+import io
 import json
 import os
 import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import chdir, redirect_stderr
 from pathlib import Path
 from tempfile import mkstemp
+from unittest.mock import patch
 
 import cv2
 import numpy as np
 
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.sql.catalog import records
+from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.tools.commands.cli import main
 
 POOL = {"unit_rows": 4, "batch_rows": 4}
 HASHES = {"name": "hashes", "operators": ["perceptual_hash"], "pool": POOL}
@@ -94,6 +99,24 @@ class Command(subprocess.Popen):
         assert self.returncode == status, output
         assert "Traceback" not in output, output
         return output.rstrip().rpartition("\n")[2]
+
+
+def run_in_process(folder: Path, line: str, status: int = 0, **variables: str) -> str:
+    """Run a command in this process, check its exit status, and return its last message.
+
+    A `Command` needs several seconds for its imports.
+    """
+    messages = io.StringIO()
+    S3Client.clear_instance_cache()  # A client keeps the address with which it was created.
+    try:
+        with chdir(folder), patch.dict(os.environ, variables), redirect_stderr(messages):
+            actual_status = main(shlex.split(line))
+    finally:
+        S3Client.clear_instance_cache()
+    output = messages.getvalue()
+    assert actual_status == status, output
+    assert "Traceback" not in output, output
+    return output.rstrip().rpartition("\n")[2]
 
 
 def contents(storage: Storage) -> dict[str, list[str]]:

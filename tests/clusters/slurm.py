@@ -86,11 +86,11 @@ def open_slurm(hosts: Hosts, project: Path, variables: dict[str, str]) -> Iterat
         for line in (munge, "slurmctld -D"):
             options = {"env": os.environ | configuration, "stdout": log, "stderr": log}
             stack.callback(stack.enter_context(subprocess.Popen(line.split(), **options)).kill)
-            wait_until((folder / "munge.socket").exists, 60)
+            wait_until((folder / "munge.socket").exists)
         for node in NODES:
             hosts.start(node, "slurmd", "-D", "-N", node, **configuration)
         small = {"RAY_OVERRIDE_RESOURCES": '{"CPU": 1}', "RAY_TMPDIR": str(folder)}
         small["RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES"] = str(100 << 20)
         slurm = Slurm(project, variables | configuration | small)
-        wait_until(lambda: slurm.run("sinfo --noheader --format %D,%T") == "2,idle", 120)
+        wait_until(lambda: slurm.run("sinfo --noheader --format %D,%T") == "2,idle")
         yield slurm

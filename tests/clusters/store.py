@@ -53,7 +53,7 @@ def seaweedfs(folder: Path) -> Iterator[None]:
         patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{ports['s3.port']}")
         with subprocess.Popen(command, stdout=log, stderr=log) as server:
             try:
-                wait_until(lambda: is_listening("127.0.0.1", ports["s3.port"]), 120)
+                wait_until(lambda: is_listening("127.0.0.1", ports["s3.port"]))
                 S3Client.clear_instance_cache()
                 yield
             finally:

@@ -5,8 +5,9 @@ import time
 
 import pytest
 
+from nextscale.infra.errors import LOST_CLUSTER
 from tests.clusters.hosts import NAMES
-from tests.clusters.runs import Command, count_rows, slow_scores, write_recipe
+from tests.clusters.runs import Command, count_rows, run_in_process, slow_scores, write_recipe
 from tests.clusters.servers import wait_until
 from tests.clusters.store import Proxy
 from tests.model_hub import TOKEN, serve_hub
@@ -67,7 +68,7 @@ def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
     assert count_rows(workspace) == (24, 0)
 
     # After all samples are removed, n3 comes back and must not change the workspace.
-    Command(tmp_path, "forget recipe.yaml --where width>0").finish()
+    run_in_process(tmp_path, "forget recipe.yaml --where width>0")
     files_before = workspace.find()
     requests = []
     cluster_proxy.rule = lambda method, path: requests.append((method, path))
@@ -90,7 +91,7 @@ def test_a_run_that_loses_the_head_of_its_cluster_fails_and_releases_its_leases(
     run = start_with_a_unit_on_n3(lambda: curate(**reconnect_timeout), hosts)
     # This kills the Ray head on n1, but not the command, which must then exit with status 2.
     hosts.kill("n1", spared=run.pid)
-    assert "the head of the Ray cluster" in run.finish(2)
+    assert LOST_CLUSTER in run.finish(2)
     assert not workspace.find("leases")
 
 

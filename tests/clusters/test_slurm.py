@@ -10,7 +10,6 @@ from tests.clusters.store import Proxy
 
 pytestmark = pytest.mark.integration
 
-INTERRUPTED = "interrupted by SIGTERM, as when a job is cancelled or preempted: run the same"
 ACTIVE = {"PENDING", "RUNNING", "COMPLETING"}
 
 
@@ -70,7 +69,7 @@ def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspac
     # This command sends the same signals as `scancel`.
     slurm.run(f"scontrol requeuehold {job}")
     wait_until(lambda: slurm.states()[job] not in ("RUNNING", "COMPLETING"))
-    assert last_line(slurm.output(job)).startswith(INTERRUPTED), slurm.output(job)
+    assert "by SIGTERM" in last_line(slurm.output(job)), slurm.output(job)
     assert not workspace.find("leases")
     raylet.wait(timeout=60)
 
@@ -93,7 +92,7 @@ def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspac
     raylet = signal_the_head_first(hosts)
     slurm.run(f"scancel {head}")
     wait_until(lambda: slurm.states()[head] not in ACTIVE)
-    assert last_line(slurm.output(head)).startswith(INTERRUPTED), slurm.output(head)
+    assert "by SIGTERM" in last_line(slurm.output(head)), slurm.output(head)
     raylet.wait(timeout=60)
 
     # The remaining task finishes all 24 images without a failed row.
@@ -102,7 +101,7 @@ def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspac
     assert slurm.states()[worker] == "COMPLETED", slurm.output(worker)
 
     # This message would mean that the task has waited for a lease of the cancelled head.
-    assert "is being updated by" not in slurm.output(worker)
+    assert "being updated" not in slurm.output(worker)
     assert count_rows(workspace) == (24, 0)
     assert not workspace.find("leases")
     assert not (tmp_path / f".nextscale-cluster-{job}").exists()

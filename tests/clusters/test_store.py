@@ -1,7 +1,9 @@
 """Runs on a real S3 server that fails, refuses requests, or ignores conditions."""
 
+import errno
 import gc
 import gzip
+import os
 import random
 import subprocess
 import sys
@@ -12,12 +14,13 @@ import zipfile
 import pytest
 
 from nextscale.infra.errors import StoreUnavailableError
+from nextscale.infra.store.providers import S3
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.compressed import SourceStorage
-from tests.clusters.runs import Command, contents, count_rows, write_recipe
+from tests.clusters.runs import Command, contents, count_rows, run_in_process, write_recipe
 from tests.clusters.servers import require_root, wait_until
 from tests.clusters.store import PASSING, new_bucket
 from tests.lease_race import count_holders, owners_after_a_repeated_release
@@ -26,6 +29,7 @@ pytestmark = pytest.mark.integration
 
 # The recipe has 12 images, so `count_rows` returns (12, 0) if no row has failed.
 # `finish(2)` expects the exit status 2, and returns the last line of the output.
+# Most runs with faults have their own process, because its output shows the errors of all threads.
 
 
 @pytest.fixture
@@ -56,6 +60,11 @@ def outage_in_a_query(duration_s):
     return rule
 
 
+def refuse_files(suffix, code):
+    """Return a rule that answers the requests for all paths with this suffix with an error code."""
+    return lambda _, path: code if path.endswith(suffix) else None
+
+
 @pytest.mark.nightly
 def test_duckdb_waits_for_an_outage_of_55_s(curate, proxy, workspace):
     proxy.rule = outage_in_a_query(55)
@@ -80,25 +89,26 @@ def test_an_outage_does_not_count_towards_the_time_limit_of_a_decoder(bucket, pr
 
 
 @pytest.mark.nightly
-def test_a_long_outage_stops_the_run_and_the_next_run_finishes_it(curate, proxy, workspace):
+def test_a_long_outage_stops_the_run_and_the_next_run_finishes_it(
+    curate, proxy, workspace, tmp_path
+):
     # The outage lasts 10,000 s, but the run waits for only 3 s and then exits with status 2.
     proxy.rule = outage_in_a_query(10_000)
     last_line = curate(NEXTSCALE_STORE_WAIT_S="3").finish(2)
-    assert "has failed for 3 s (503" in last_line
-    assert last_line.endswith("run the same command again")
+    assert " 3 s (503" in last_line
+    assert S3.address in last_line
 
     # After the outage, all 12 images become documents and no row fails.
-    proxy.rule = lambda *_: None
-    curate().finish()
+    run_in_process(tmp_path, "curate recipe.yaml")
     assert count_rows(workspace) == (12, 0)
     assert not workspace.find("leases")
 
 
 @pytest.mark.nightly
 def test_faults_in_a_tenth_of_the_requests_do_not_change_the_tables(
-    curate, proxy, workspace, bucket
+    curate, proxy, workspace, bucket, tmp_path
 ):
-    curate(f"workspace={bucket.path('undisturbed')}").finish()
+    run_in_process(tmp_path, f"curate recipe.yaml workspace={bucket.path('undisturbed')}")
     # `PASSING` lists transient faults, such as throttling and reset connections.
     rng = random.Random(0)
     proxy.rule = lambda *_: rng.choice(PASSING) if rng.random() < 0.1 else None
@@ -108,30 +118,31 @@ def test_faults_in_a_tenth_of_the_requests_do_not_change_the_tables(
     assert not workspace.find("leases")
 
 
-@pytest.mark.parametrize(
-    ("suffix", "code", "problem"),
-    [
-        (".jpg", "AccessDenied", "and the files next to it"),
-        pytest.param(".txt", "AccessDenied", "and the files next to it", marks=pytest.mark.nightly),
-        (".jpg", "ExpiredToken", "refuses the credentials"),
-    ],
-)
 @pytest.mark.nightly
 def test_refusing_all_files_stops_the_run_instead_of_failing_its_rows(
-    curate, proxy, workspace, suffix, code, problem
+    curate, proxy, workspace, tmp_path
 ):
-    # The store refuses all files with this suffix, so the run exits with status 2.
-    proxy.rule = lambda _, path: code if path.endswith(suffix) else None
-    assert problem in curate().finish(2)
+    # The store refuses all files with a suffix, so each run exits with status 2.
+    # The captions come first, because they are not read again once the index is complete.
+    for suffix, code, fix in (
+        (".txt", "AccessDenied", "policy"),
+        (".jpg", "AccessDenied", "policy"),
+        (".jpg", "ExpiredToken", "renew"),
+    ):
+        proxy.rule = refuse_files(suffix, code)
+        last_line = curate().finish(2)
+        assert S3.credentials in last_line
+        assert fix in last_line
 
     # With access restored, all 12 images become documents and no row fails.
-    proxy.rule = lambda *_: None
-    curate().finish()
+    run_in_process(tmp_path, "curate recipe.yaml")
     assert count_rows(workspace) == (12, 0)
 
 
 @pytest.mark.nightly
-def test_a_forbidden_source_stops_the_run_even_if_the_workspace_is_readable(curate, proxy, bucket):
+def test_a_forbidden_source_stops_the_run_even_if_the_workspace_is_readable(
+    curate, proxy, bucket, tmp_path
+):
     workspace = new_bucket()
     is_scoring = threading.Event()
 
@@ -143,11 +154,12 @@ def test_a_forbidden_source_stops_the_run_even_if_the_workspace_is_readable(cura
         return "AccessDenied" if is_scoring.is_set() and is_source else None
 
     proxy.rule = rule
-    assert "and the files next to it" in curate(f"workspace={workspace.root}").finish(2)
+    last_line = curate(f"workspace={workspace.root}").finish(2)
+    assert bucket.path("source") in last_line
+    assert "policy" in last_line
 
     # With access restored, all 12 images become documents and no row fails.
-    proxy.rule = lambda *_: None
-    curate(f"workspace={workspace.root}").finish()
+    run_in_process(tmp_path, f"curate recipe.yaml workspace={workspace.root}")
     assert count_rows(workspace) == (12, 0)
 
 
@@ -185,25 +197,29 @@ def test_a_refused_archive_is_not_reported_as_damaged(behind_proxy, proxy, code,
 
 
 @pytest.mark.nightly
-def test_ten_temporary_refusals_do_not_fail_any_row(curate, proxy, workspace):
+def test_ten_temporary_refusals_do_not_fail_any_row(bucket, proxy, workspace, tmp_path):
+    write_recipe(tmp_path, bucket)
     answers = iter(["AccessDenied"] * 10)
     proxy.rule = lambda _, path: next(answers, None) if path.endswith(".jpg") else None
-    curate().finish()
+    run_in_process(tmp_path, "curate recipe.yaml", **proxy.variables)
+    assert proxy.counts["AccessDenied"] == 10
     # All 12 images have become documents, and no row has failed.
     assert count_rows(workspace) == (12, 0)
 
 
-def test_a_single_forbidden_file_is_a_failed_row(curate, proxy, workspace):
-    proxy.rule = lambda _, path: "AccessDenied" if path.endswith("photo0003.jpg") else None
-    curate().finish()
+def test_a_single_forbidden_file_is_a_failed_row(bucket, proxy, workspace, tmp_path):
+    write_recipe(tmp_path, bucket)
+    proxy.rule = refuse_files("photo0003.jpg", "AccessDenied")
+    run_in_process(tmp_path, "curate recipe.yaml", **proxy.variables)
     # The other 11 of the 12 images have become documents.
     assert count_rows(workspace)[0] == 11
 
 
-def test_a_store_that_ignores_conditional_writes_is_refused(curate, proxy, workspace):
+def test_a_store_that_ignores_conditional_writes_is_refused(bucket, proxy, workspace, tmp_path):
+    write_recipe(tmp_path, bucket)
     # The proxy turns each conditional write into a plain one, so the run exits with status 2.
     proxy.rule = lambda method, _: "unconditional" if method == "PUT" else None
-    assert "ignores conditional writes" in curate().finish(2)
+    assert "If-None-Match" in run_in_process(tmp_path, "curate recipe.yaml", 2, **proxy.variables)
     assert not workspace.find()
 
 
@@ -232,8 +248,11 @@ def test_an_emptied_folder_is_not_a_file(bucket):
     assert bucket.find("a") == bucket.find() == []
 
 
-def test_a_large_file_is_read_completely_despite_truncated_responses(behind_proxy, proxy):
-    # The file is one byte larger than a block of the S3 client.
+def test_a_large_file_is_read_completely_despite_truncated_responses(
+    behind_proxy, proxy, monkeypatch
+):
+    # The file is one byte larger than a block of the S3 client, which has 50 MiB by default.
+    monkeypatch.setattr(behind_proxy.fs, "default_block_size", 5 << 20)
     data = random.Random(0).randbytes(behind_proxy.fs.default_block_size + 1)
     behind_proxy.write("large", data)
     # The first two responses end after half of their body.
@@ -309,7 +328,9 @@ def test_a_container_with_the_name_of_its_host_respects_leases(workspace):
     with leases.use_workspace(workspace) as confirm:
         result = subprocess.run([*command, workspace.root], capture_output=True, text=True)
         confirm()
-    assert "is being updated by" in result.stderr
+    assert result.returncode == 2
+    # The message names the holder of the lease.
+    assert f"process {os.getpid()}" in result.stderr
 
 
 def test_a_full_disk_stops_the_run_and_the_next_run_finishes_it(tmp_path, bucket):
@@ -320,11 +341,11 @@ def test_a_full_disk_stops_the_run_and_the_next_run_finishes_it(tmp_path, bucket
     # The workspace is on a disk of only 48 KiB, so the run exits with status 2.
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48k", "none", disk], check=True)
     try:
-        assert "No space left" in Command(tmp_path, "curate recipe.yaml").finish(2)
+        assert os.strerror(errno.ENOSPC) in Command(tmp_path, "curate recipe.yaml").finish(2)
 
         # After the disk has grown to 50 MiB, all 12 images become documents and no row fails.
         subprocess.run(["mount", "-o", "remount,size=50m", disk], check=True)
-        Command(tmp_path, "curate recipe.yaml").finish()
+        run_in_process(tmp_path, "curate recipe.yaml")
         assert count_rows(Storage(str(disk))) == (12, 0)
     finally:
         subprocess.run(["umount", disk], check=True)

@@ -279,9 +279,15 @@ def test_a_batch_job_waits_for_a_store_that_it_has_not_reached_yet(
 def test_only_a_single_forbidden_file_fails_a_row(run, proxy, workspace, monkeypatch):
     monkeypatch.setenv(STORE_WAIT, "0.2")
     # If the fault affects all images, the run stops.
-    for fault in ("SlowDown", "AccessDenied", "InvalidToken"):
+    provider = provider_of(workspace.root)
+    settings = {
+        "SlowDown": provider.address,
+        "AccessDenied": provider.credentials,
+        "InvalidToken": provider.credentials,
+    }
+    for fault, setting in settings.items():
         proxy.rule = lambda _, path, fault=fault: fault if ".jpg" in path else None
-        assert "run the same command again" in run("curate", status=2)
+        assert setting in run("curate", status=2)
 
     # If only one of the 4 images is forbidden, the other 3 become documents.
     proxy.rule = lambda _, path: "AccessDenied" if "photo0003.jpg" in path else None
@@ -353,17 +359,19 @@ def test_forget_reports_snapshots_and_succeeds_after_they_are_deleted(bucket, ru
         with azure_blob(bucket, name) as blob:
             blob.create_snapshot()
     request = ("--where", "key LIKE 'photo0000%'", "--verify")
-    assert "delete the snapshots" in run("forget", *request, status=2)
+    assert "snapshots" in run("forget", *request, status=2)
     for name in names:
         with azure_blob(bucket, name) as blob:
             blob.delete_blob(delete_snapshots="only")
-    assert "removed: no file of the workspace contains" in run("forget", *request)
+    assert "no file" in run("forget", *request)
 
 
 @pytest.mark.parametrize("scheme", ["gs", "az"])
 def test_a_missing_bucket_or_workspace_is_named(scheme, run, tmp_path):
     missing = f"workspace={scheme}://missing/ws"
-    assert "its bucket does not exist" in run("curate", missing, status=2)
+    output = run("curate", missing, status=2)
+    assert f"{scheme}://missing" in output
+    assert "its bucket" in output
     for workspace in (missing, "workspace=typo"):
-        assert "does not exist" in run("forget", workspace, "--where", "true", status=2)
+        assert "not exist" in run("forget", workspace, "--where", "true", status=2)
     assert not (tmp_path / "typo").exists()

@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 from botocore.session import Session
 
-from tests.clusters.runs import Command, write_recipe
+from tests.clusters.runs import run_in_process, write_recipe
 
 pytestmark = pytest.mark.integration
 
@@ -44,7 +44,7 @@ def test_forget_removes_earlier_file_versions_or_reports_that_they_remain(tmp_pa
         export_elsewhere,
         "report recipe.yaml",
     ):
-        Command(tmp_path, line).finish()
+        run_in_process(tmp_path, line)
 
     # The user's own files have three versions each, which `forget` must not touch.
     # Some are inside the default export, which is the only entry here besides `_elsewhere`.
@@ -56,17 +56,17 @@ def test_forget_removes_earlier_file_versions_or_reports_that_they_remain(tmp_pa
         bucket.write(path, draft)
     (tmp_path / "ids.txt").write_text("photo0003.jpg\n")
 
-    def forget(options=""):
-        return Command(tmp_path, f"forget recipe.yaml {options}", **proxy.variables)
+    def forget(options="", status=0):
+        return run_in_process(tmp_path, f"forget recipe.yaml {options}", status, **proxy.variables)
 
     # The command fails if it cannot read the export outside the workspace.
     answers = iter(["ExpiredToken"])
     proxy.rule = lambda _, path: next(answers, None) if "/out/" in path else None
-    assert "cannot look at the export in" in forget("--ids ids.txt").finish(2)
+    assert bucket.path("ws/exports/_elsewhere") in forget("--ids ids.txt", status=2)
 
     # The command fails if it may not list the versions.
     proxy.rule = lambda _, path: "AccessDenied" if "?versions" in path else None
-    assert "Allow s3:GetBucketVersioning, s3:List" in forget("--ids ids.txt").finish(2)
+    assert "s3:GetBucketVersioning, s3:ListBucketVersions" in forget("--ids ids.txt", status=2)
 
     # The command fails if it may list the versions, but may not delete them.
     requests = [""]
@@ -77,7 +77,7 @@ def test_forget_removes_earlier_file_versions_or_reports_that_they_remain(tmp_pa
         return "AccessDenied" if is_listed and method == "POST" else None
 
     proxy.rule = refuse_after_the_listing
-    assert "earlier versions of files that may contain the samples, such as" in forget().finish(2)
+    assert "s3:DeleteObjectVersion" in forget(status=2)
     remaining_keys = versions_with_the_sample(bucket)
     assert len(remaining_keys) >= 4
     assert {key.partition("/")[0] for key in remaining_keys} == {"ws", "out"}
@@ -85,7 +85,7 @@ def test_forget_removes_earlier_file_versions_or_reports_that_they_remain(tmp_pa
 
     # With all permissions, no version contains the sample any more.
     proxy.rule = lambda *_: None
-    forget().finish()
+    forget()
     assert versions_with_the_sample(bucket) == []
     for path in user_files:
         listing = bucket.fs.call_s3("list_object_versions", Bucket=bucket_name, Prefix=path)

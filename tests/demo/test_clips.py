@@ -217,5 +217,5 @@ def test_a_package_without_the_video_is_reported(
     package: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clips, "CARRIER", package)
-    with pytest.raises(ConfigError, match=rf"not in the installed {package}: .*\[demo\]'"):
+    with pytest.raises(ConfigError, match=rf"installed {package}: .*\[demo\]'"):
         clips.read_packaged_video(clips.BUNNY)

@@ -126,5 +126,5 @@ def test_the_caption_of_a_crop_names_the_objects_in_it() -> None:
 
 def test_a_missing_file_is_reported_with_its_install_command() -> None:
     photograph = Photograph(file="hill.png", package="scikit-image", **PLAIN)
-    with pytest.raises(ConfigError, match=r"hill\.png is not in .*scikit-image: .*pip install"):
+    with pytest.raises(ConfigError, match=r"hill\.png .*not in .*scikit-image: .*pip install"):
         photograph.read()

@@ -5,6 +5,7 @@ vLLM needs other versions of some packages, so it runs in the environment .venv/
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -152,12 +153,14 @@ def test_the_engine_gives_the_same_answers_as_a_vllm_server(environment, photos,
 
 
 def test_mistakes_are_reported_in_one_line(environment, photos, tmp_path):
-    # Each key is the expected part of the error message, and its value has the wrong settings.
+    # Each key is a pattern for the error message, and its value has the wrong settings.
     mistakes = {
-        "`extra_body.top_pp`: did you mean `top_p`?": {"extra_body": {"top_pp": 0.5}},
-        "top_p must be in": {"extra_body": {"top_p": 7}, "temperature": 1.0},
-        "did you mean `max_model_len`?": {"engine_kwargs": {"max_model_length": 256}},
-        "max_model_len (999999)": {"engine_kwargs": ENGINE_KWARGS | {"max_model_len": 999_999}},
+        "`extra_body.top_pp`.*`top_p`": {"extra_body": {"top_pp": 0.5}},
+        r"top_p .*\b7": {"extra_body": {"top_p": 7}, "temperature": 1.0},
+        "`engine_kwargs.max_model_length`.*`max_model_len`": {
+            "engine_kwargs": {"max_model_length": 256}
+        },
+        r"max_model_len \(999999": {"engine_kwargs": ENGINE_KWARGS | {"max_model_len": 999_999}},
     }
     recipes = [
         write_recipe(tmp_path / str(number), photos, captions={"operator": ENGINE | settings})
@@ -165,8 +168,8 @@ def test_mistakes_are_reported_in_one_line(environment, photos, tmp_path):
     ]
     output = curate_with_engine(environment, *recipes)
     refusals = [line for line in output.splitlines() if line.startswith("refused:")]
-    for message, refusal in zip(mistakes, refusals, strict=True):
-        assert message in refusal
+    for pattern, refusal in zip(mistakes, refusals, strict=True):
+        assert re.search(pattern, refusal)
     assert "Traceback" not in output
 
 
@@ -180,7 +183,8 @@ def test_an_engine_that_dies_is_restarted_and_serves_a_judge(environment, photos
     # The trial has two images, so the engine crashes at the first photograph.
     crash = {"CRASH_FILE": str(tmp_path / "images_seen"), "CRASH_AT_IMAGE": "3"}
     output = curate_with_engine(environment | crash, recipe)
-    assert "waiting for the server" in output
+    assert (tmp_path / "images_seen").stat().st_size > 3
+    assert "waiting for" in output
     assert "Traceback" not in output
     rows = nextscale.open(recipe).df().sort_values("location")
     assert list(rows["kind"]) == ["cat", "cup"]
