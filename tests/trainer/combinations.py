@@ -28,7 +28,7 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import model_config, text_weights
 from nextscale.trainer.train import train
 from tests.processes import run_code
-from tests.trainer.conftest import TEXT_SIZE, _write_packs
+from tests.trainer.conftest import TEXT_SIZE, _write_packs, convert_in_this_process
 
 NUM_PACKS, PER_STEP, STEPS, STOP = 13, 6, 5, 3  # the run stops in the middle of its second epoch
 RATE, DECAY, CLIP = 3e-3, 0.5, 1.2  # some steps are clipped
@@ -115,7 +115,8 @@ def train_recipes(recipes: Sequence[str | Path]) -> None:
         if entry.step == STOP - 1:
             signal.raise_signal(signal.SIGTERM)
 
-    with process_group():  # shared, because starting it takes longer than a run
+    # The runs share a process group, because starting it takes longer than a run.
+    with process_group(), convert_in_this_process():
         for recipe in recipes:
             with suppress(KeyboardInterrupt):
                 train(load(TrainConfig, recipe), interrupt)

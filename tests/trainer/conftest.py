@@ -2,8 +2,11 @@
 
 import json
 import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -28,7 +31,6 @@ from nextscale.trainer import checkpoint
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.model import Decoder
-from tests.processes import run_code
 from tests.schedules import first_scales
 
 TINY = ModelConfig(hidden_size=48, intermediate_size=64, num_layers=2, num_heads=4,
@@ -144,20 +146,26 @@ def write_recipe():
     return write
 
 
-CONVERSION = """
-import runpy, sys
-runpy.run_module("deepspeed.checkpoint.ds_to_universal", run_name="__main__", alter_sys=True)
-"""
-
-
-@pytest.fixture(scope="module", autouse=True)
-def fast_conversions() -> Iterator[None]:
-    """Convert checkpoints in processes that have imported PyTorch already."""
+@contextmanager
+def convert_in_this_process() -> Iterator[None]:
+    """Convert checkpoints without a new process, which would import DeepSpeed again."""
 
     def run(command: list[str], **_: object) -> subprocess.CompletedProcess:
-        run_code(CONVERSION, *command[3:])
+        _python, _option, module, *arguments = command
+        script = import_module(module)
+        without_workers = ["--num_extract_workers", "1", "--num_merge_workers", "1"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "argv", [module, *arguments, *without_workers])
+            script.main(script.parse_arguments())
         return subprocess.CompletedProcess(command, 0)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(checkpoint, "subprocess", SimpleNamespace(run=run))
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def fast_conversions() -> Iterator[None]:
+    """The scripts of test_checkpoint.py and test_continuation.py start the real process."""
+    with convert_in_this_process():
         yield
