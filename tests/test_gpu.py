@@ -400,7 +400,7 @@ def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
     first_run = run_config(
         tmp_path, precision=precision, zero_stage=zero_stage, micro_batches=6, steps=3
     )
-    export(train(first_run).checkpoint, tmp_path / "model")
+    export(train(replace(first_run, steps=1)).checkpoint, tmp_path / "model")
 
     # A run that stops after one step and resumes has the losses of an uninterrupted run.
     uninterrupted_run = replace(

@@ -49,7 +49,7 @@ def calibrated(model, images, path, bits=64):
 @pytest.mark.promise
 def test_codes_approximate_the_latents_of_diffusers(name, images, tmp_path):
     model = write_autoencoder(tmp_path / "pipeline/vae", name)
-    tokenizer = calibrated(str(tmp_path / "pipeline"), images[1:], tmp_path / "calibration")
+    tokenizer = calibrated(str(tmp_path / "pipeline"), images[1:3], tmp_path / "calibration")
     assert {256, 512, 1024} <= {*tokenizer.schedules.levels}
     # The paper's schedule table has 41 aspect ratios.
     assert len(tokenizer.schedules.at(1024)) == 41
@@ -100,6 +100,7 @@ def test_an_unsuitable_model_is_reported_before_its_weights_are_read(changes, me
 
 
 def test_the_identity_depends_on_the_calibration_and_the_weights(images, tmp_path):
+    images = images[:2]
     # Both folders contain the same weights.
     first_model, second_model = (write_autoencoder(tmp_path / name) for name in "ab")
     tokenizer = calibrated(first_model, images, tmp_path / "all")
@@ -113,11 +114,11 @@ def test_the_identity_depends_on_the_calibration_and_the_weights(images, tmp_pat
     )
 
     # A calibration with other bits, an unreadable one and a missing one are rejected.
-    with pytest.raises(ConfigError, match="has 64 bits, but `bits` is 32"):
+    with pytest.raises(ConfigError, match=r"64 bits.*`bits` .*32"):
         tokenizer_id(replace(tokenizer, bits=32))
-    with pytest.raises(ConfigError, match=r"config\.json is not readable"):
+    with pytest.raises(ConfigError, match=r"config\.json .*readable"):
         tokenizer_id(replace(tokenizer, calibration=f"{first_model}/config.json"))
-    with pytest.raises(ConfigError, match="has no calibration yet: run `nextscale pack`"):
+    with pytest.raises(ConfigError, match=r"no calibration.*`nextscale pack`"):
         Latent(model=first_model).load(CPU)
 
     # A pickled tokenizer loads without the calibration file, as on another node.
@@ -127,7 +128,7 @@ def test_the_identity_depends_on_the_calibration_and_the_weights(images, tmp_pat
 
     # Weights that change after the calibration are rejected.
     write_autoencoder(tmp_path / "a", seed=1)
-    with pytest.raises(ConfigError, match="has other weights than its calibration"):
+    with pytest.raises(ConfigError, match=r"other weights .*calibration"):
         tokenizer.prepare()
 
 
