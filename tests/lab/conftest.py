@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import save_file
 
 from nextscale.lab.sampling import sampler
+from nextscale.lab.tokenizer_training import evaluation, stages
 from nextscale.lab.tokenizer_training.teacher import EfficientNetTeacher
 from nextscale.pipelines.tools.commands.cli import main
 from tests.pipelines.conftest import curate_here, endpoint
@@ -52,6 +53,19 @@ def cached_logits(monkeypatch):
 
     monkeypatch.setattr(sampler, "draw", spy)
     return seen
+
+
+@pytest.fixture
+def ssim_of_a_corner(monkeypatch):
+    """Evaluations compute SSIM on 32 x 32 pixels, because a whole image takes seconds."""
+    ssim = evaluation.ssim
+    monkeypatch.setattr(evaluation, "ssim", lambda a, b: ssim(a[:32, :32], b[:32, :32]))
+
+
+@pytest.fixture
+def few_teacher_steps(monkeypatch):
+    """The teacher's statistics come from the images of 2 steps instead of 16."""
+    monkeypatch.setattr(stages, "_TEACHER_STEPS", 2)
 
 
 @pytest.fixture(scope="session")

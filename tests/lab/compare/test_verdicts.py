@@ -16,7 +16,9 @@ def simulate(rng, num_variants, num_seeds, effect=0.0):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("num_variants", [1, 5])
-def test_equal_variants_rarely_get_any_verdict(num_variants):
+def test_equal_variants_rarely_get_any_verdict(num_variants, monkeypatch):
+    # The slow search for the number of seeds that would be needed does not affect a verdict.
+    monkeypatch.setattr("nextscale.lab.compare.verdicts.MAX_SEEDS", 3)
     rng = np.random.default_rng(0)
     has_wrong_verdict = []
     for _ in range(400):

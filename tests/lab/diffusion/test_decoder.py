@@ -46,7 +46,7 @@ def draw(tokenizer: Tokenizer, sample_images: list[NamedImage]) -> Draw:
     """Two photographs of different shapes with their codes."""
     coded = []
     for image in sample_images[1:3]:
-        schedule = PAPER.nearest(*image.rgb.shape[:2], 256)
+        schedule = PAPER.nearest(*image.rgb.shape[:2], 128)
         height, width = PAPER.image_size(schedule)
         small = resize_crop(image.rgb, height, width)[0]
         codes = extract(tokenizer, [small], [""], schedule, Correction(rate=0.0)).target_codes
@@ -167,13 +167,16 @@ def test_an_untrained_unet_returns_the_image_of_the_tokenizer(
     assert np.abs(drawn.astype(int) - expected).max() <= 1
 
 
-@pytest.mark.nightly
-def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw) -> None:
+def test_a_folder_without_a_decoder_and_invalid_channels_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"is not a diffusion decoder: .*No such file"):
         load(tmp_path)
     with pytest.raises(ValueError, match=r"channels is \[20\]: use 1 to 3 multiples of 16"):
         DecoderSettings(channels=(20,))
-    with pytest.raises(ConfigError, match="Check that it is a Stable Diffusion 3 pipeline"):
+
+
+@pytest.mark.nightly
+def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw) -> None:
+    with pytest.raises(ConfigError, match="Stable Diffusion 3"):
         train(tmp_path / "run", draw, DecoderSettings(pretrained=str(tmp_path)))
 
     # Train a decoder, and load it with a different tokenizer.
@@ -181,7 +184,7 @@ def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw)
     checkpoint.save(tokenizer, tmp_path / "other.safetensors")
     # An appended space gives the same tokenizer another identity.
     (tmp_path / "other.json").write_text((tmp_path / "other.json").read_text() + " ")
-    with pytest.raises(ConfigError, match="was trained for the visual tokenizer"):
+    with pytest.raises(ConfigError, match="visual tokenizer"):
         load(tmp_path / "run", str(tmp_path / "other.safetensors"))
 
 

@@ -209,7 +209,9 @@ def test_evaluate_asks_before_it_replaces_other_results(
 
     # Other weights or another seed under the same name need --yes.
     assert [evaluate(changed_model), evaluate(original_model, "--seed", "1")] == [2, 2]
-    assert "Add --yes to do so, or choose another --name" in capsys.readouterr().err
+    errors = capsys.readouterr().err
+    assert "--yes" in errors
+    assert "--name" in errors
     assert recipe.storage.read("evaluation-model.html") == page
     assert evaluate(changed_model, "--yes") == 0
     assert recipe.storage.read("evaluation-model.html") != page

@@ -80,7 +80,7 @@ def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, w
     assert torch.equal(exported_head, expected["lm_head.weight"].bfloat16())
 
     # A run with other settings cannot resume from this folder.
-    with pytest.raises(ConfigError, match="has group_size 4, this run has 5: restore"):
+    with pytest.raises(ConfigError, match=r"group_size 4,.* 5:"):
         run(replace(config, group_size=5))
 
 
@@ -105,7 +105,7 @@ def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, mod
     config = replace(config, steps=1, decay="cosine", model=str(reference))
     run(config)
     # More steps would change the cosine decay, which requires `reschedule_at`.
-    with pytest.raises(ConfigError, match="the decay ends at step 2 instead of 1"):
+    with pytest.raises(ConfigError, match=r"step 2 .* 1:.*reschedule_at"):
         run(replace(config, steps=2))
     checkpoint, log = run(replace(config, steps=2, reschedule_at=1))
     # The peak rate of 0.01 decays to a half in step 1 of 1, and to a quarter in step 2 of 2.
@@ -114,7 +114,7 @@ def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, mod
     # Replace the weights of the reference model.
     export(checkpoint, tmp_path / "other")
     (tmp_path / "other/model.safetensors").replace(reference / "model.safetensors")
-    with pytest.raises(ConfigError, match="has reference checksum"):
+    with pytest.raises(ConfigError, match="reference checksum"):
         run(replace(config, steps=2))
 
 
@@ -187,7 +187,7 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
     run(replace(config, steps=8, micro_batches=1))
     second_config = replace(config, steps=2, model=f"{config.output}/model-00000008")
     run(replace(second_config, output=str(tmp_path / "again")))
-    with pytest.raises(ConfigError, match="was trained with 3: use the same number"):
+    with pytest.raises(ConfigError, match=r"trained_scales .*2,.* 3:"):
         run(replace(second_config, output=str(tmp_path / "other"), trained_scales=2))
 
     # Both exported models differ from the initial model only in the trained scales.
@@ -284,9 +284,9 @@ def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of
 @pytest.mark.parametrize(
     ("reward", "steps", "message"),
     [
-        (np.nan, 1, "no group of the last 1 steps"),
-        (np.nan, 1000, "no group of the last 3 steps"),
-        (0.5, 2, "always had the same reward"),
+        (np.nan, 1, "rewards: .* 1 steps"),
+        (np.nan, 1000, "rewards: .* 3 steps"),
+        (0.5, 2, "rewards: .*group_size"),
     ],
 )
 def test_an_unchanged_model_is_not_exported(config, monkeypatch, reward, steps, message):

@@ -30,7 +30,7 @@ def test_mse_and_psnr_match_a_manual_calculation() -> None:
 @pytest.mark.nightly
 def test_ssim_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
     metrics = pytest.importorskip("skimage.metrics")
-    original = sample_images[0].rgb
+    original = sample_images[0].rgb[80:176, 160:288]
     noisy = np.clip(
         original + np.random.default_rng(0).normal(0, 20, original.shape), 0, 255
     ).astype(np.uint8)
@@ -54,6 +54,7 @@ def test_psnr_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("ssim_of_a_corner")
 def test_the_bundled_tokenizer_beats_a_thumbnail(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
@@ -74,6 +75,7 @@ def test_the_bundled_tokenizer_beats_a_thumbnail(
     assert dataclasses.asdict(without_scales) == expected
 
 
+@pytest.mark.usefixtures("ssim_of_a_corner")
 def test_usage_and_perplexity_match_the_codes_of_the_images(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
@@ -102,6 +104,7 @@ def list_perplexity(codes: list[int]) -> float:
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("ssim_of_a_corner")
 def test_the_frechet_distance_needs_more_photographs_than_features(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:

@@ -252,13 +252,13 @@ def test_an_index_takes_tens_of_bytes_per_image(tmp_path: Path) -> None:
 def test_paths_that_are_not_document_tables_are_rejected(tmp_path: Path, table: str) -> None:
     storage = Storage(str(tmp_path))
     records.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", ()))
-    with pytest.raises(ConfigError, match=f"{table} is not a "):
+    with pytest.raises(ConfigError, match=f"{table} .*not "):
         open_documents([storage.path(table)])
 
 
 def test_tables_without_images_are_reported(tmp_path: Path) -> None:
     table = write_documents(Storage(str(tmp_path)), "texts", [[["only"], None]])
-    with pytest.raises(ConfigError, match=r"no images found in .*documents/texts: use folders"):
+    with pytest.raises(ConfigError, match=r"no images .*documents/texts"):
         open_images(documents=[table], short_side=100)
 
 

@@ -25,8 +25,6 @@ from nextscale.lab.tokenizer_training.perceptual import (
 )
 from nextscale.tokenize_offline.codes import to_unit
 
-pytestmark = pytest.mark.nightly
-
 EFFICIENTNET = Path(__file__).parents[3] / "operators/weights/efficientnet_lite0_fp16.safetensors"
 AFTER = (3, 8, 15, 22, 29)
 POOLS = (4, 9, 16, 23)
@@ -79,6 +77,7 @@ def crops(sample_images: list[NamedImage]) -> list[Pixels]:
     return [photo.rgb[80:176, 100:228] for photo in sample_images[:3]]
 
 
+@pytest.mark.nightly
 def test_the_distance_is_zero_for_equal_images_symmetric_and_computed_per_image(
     distance: PerceptualDistance, crops: list[Pixels]
 ) -> None:
@@ -122,6 +121,7 @@ def warped(rgb: Pixels, amount: int) -> Pixels:
     return np.asarray(cv2.remap(rgb, x + wave, y, cv2.INTER_CUBIC, borderMode=cv2.BORDER_REFLECT))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("worsen", [noisy, blurred, squeezed, warped])
 def test_the_distance_grows_with_the_distortion(
     efficientnet: PerceptualDistance, crops: list[Pixels], worsen: Callable[[Pixels, int], Pixels]
@@ -134,6 +134,7 @@ def test_the_distance_grows_with_the_distortion(
         previous_distances = distances
 
 
+@pytest.mark.nightly
 def test_gradients_reach_the_image_and_not_the_network(
     distance: PerceptualDistance, crops: list[Pixels]
 ) -> None:
@@ -154,6 +155,7 @@ def test_gradients_reach_the_image_and_not_the_network(
     assert float(exact_copy.grad.abs().max()) == 0
 
 
+@pytest.mark.nightly
 def test_bfloat16_autocast_changes_the_distance_by_at_most_5_percent(
     distance: PerceptualDistance, crops: list[Pixels]
 ) -> None:
@@ -193,6 +195,7 @@ def lpips(network: nn.Module, a: Tensor, b: Tensor) -> list[float]:
     return distances
 
 
+@pytest.mark.nightly
 def test_the_vgg16_distance_matches_the_lpips_formula(
     vgg: PerceptualDistance, crops: list[Pixels]
 ) -> None:
@@ -222,6 +225,7 @@ def test_invalid_settings_are_rejected(section: dict[str, object], message: str)
         build(PerceptualSettings, section, "learning.perceptual")
 
 
+@pytest.mark.nightly
 def test_missing_weights_and_weights_of_another_network_are_rejected(tmp_path: Path) -> None:
     save_file({"weight": torch.zeros(2)}, tmp_path / "other.safetensors")
     networks: tuple[Literal["efficientnet_lite0", "resnet50"], ...]

@@ -1,13 +1,23 @@
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
+from nextscale.infra.config import build
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.lab.tokenizer_training.images import NamedImage, resize_to_schedule
 from nextscale.lab.tokenizer_training.sample_grid import write_sample_grid
-from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
+
+
+@pytest.fixture(scope="module")
+def tokenizer(tiny_training: dict[str, Any]) -> Tokenizer:
+    """A tiny tokenizer with random weights, because the quality of the tiles is not checked."""
+    torch.manual_seed(0)
+    return Tokenizer(build(TokenizerSettings, tiny_training["tokenizer"])).eval()
 
 
 @pytest.fixture(scope="module")
@@ -33,10 +43,10 @@ def test_the_grid_contains_the_original_image_exactly_once(
     assert max(sheet.shape[:2]) < 6 * 330
     square = resize_to_schedule(odd[0], 256)[1]
     # Search the grid for the first pixel row of the square image.
-    windows = np.lib.stride_tricks.sliding_window_view(sheet[:, :, 0], (1, 256))[:, :, 0]
-    matches = np.argwhere((windows == square[0, :, 0]).all(axis=2))
-    assert len(matches) == 1
-    top, left = matches[0]
+    red_channel = sheet[:, :, 0].tobytes()
+    first_row = square[0, :, 0].tobytes()
+    assert red_channel.count(first_row) == 1
+    top, left = divmod(red_channel.index(first_row), sheet.shape[1])
     assert (sheet[top : top + 256, left : left + 256] == square).all()
 
 

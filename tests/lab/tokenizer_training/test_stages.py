@@ -1,6 +1,7 @@
 """Which weights each stage moves, and that its losses are what they say."""
 
 import dataclasses
+import re
 import threading
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,7 @@ def moved(stages: StageLosses, losses: dict[str, Tensor], *names: str) -> set[st
 
 
 @pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.usefixtures("few_teacher_steps")
 def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
     stages: StageLosses, images: ImageDataset, stage: str
 ) -> None:
@@ -81,6 +83,7 @@ def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
         torch.testing.assert_close(gradient, gradients[1][name], rtol=1e-4, atol=1e-6, msg=name)
 
 
+@pytest.mark.usefixtures("few_teacher_steps")
 def test_each_loss_of_the_first_stage_trains_only_its_own_networks(
     stages: StageLosses, images: ImageDataset
 ) -> None:
@@ -135,7 +138,8 @@ def test_the_joint_stage_trains_all_networks_and_counts_codes(
     messages: list[str] = []
     num_unused = int((~stages.used).sum())
     stages.restart_codes(joint_batch, messages.append)
-    assert messages == [f"  restarted {num_unused} of 64 codes"]
+    [message] = messages
+    assert re.findall(r"\d+", message) == [str(num_unused), "64"]
     assert not stages.used.any()
 
 
@@ -218,6 +222,7 @@ def test_loading_a_state_restores_the_weights_and_the_used_codes(
 Tree = dict[str, Any]
 
 
+@pytest.mark.usefixtures("few_teacher_steps")
 def test_preparing_stages_with_prefetch_threads_gives_the_same_weights(
     tiny_training: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -242,7 +247,7 @@ def test_preparing_stages_with_prefetch_threads_gives_the_same_weights(
         for stage in ("branches", "joint"):
             prepare(stages, stage, images, lambda line: None, read_ahead)
         weights.append(stages.tokenizer.state_dict())
-        # There are 2 passes in each of 16 steps for the teacher and 2 steps for the codebooks.
-        assert len(thread_names) == 2 * (16 + 2)
+        # There are 2 passes in each of 2 steps for the teacher and 2 steps for the codebooks.
+        assert len(thread_names) == 2 * (2 + 2)
         assert all(name.startswith("prefetch") == bool(read_ahead) for name in thread_names)
     assert all(torch.equal(weights[0][name], weights[1][name]) for name in weights[0])

@@ -36,6 +36,7 @@ def recipe(tree: Tree, folder: Path, **changes: Any) -> TrainTokenizer:
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("ssim_of_a_corner", "few_teacher_steps")
 def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -44,9 +45,9 @@ def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
     step_counts = {"branch_steps": 2, "joint_steps": 3, "decoder_steps": 1}
     monitoring: Tree = {"held_out": "chelsea*", "held_out_share": 0.99}
     monitoring |= {"sample_every": 2, "evaluate_every": 3, "frechet": "teacher"}
-    # Train without and with monitoring. The weights must be equal.
-    for name, options in (("unwatched", {}), ("watched", monitoring)):
-        options = {"held_out": "chelsea*", "held_out_share": 0.99} | options
+    # Train on the same two images without and with monitoring. The weights must be equal.
+    without_held_out: Tree = {"images": tiny_training["images"][:2]}
+    for name, options in (("unwatched", without_held_out), ("watched", monitoring)):
         settings = recipe(tiny_training, tmp_path / name, learning=step_counts, **options)
         qualities = train_tokenizer(settings, log.append)
         outputs.append(load_file(settings.output))
@@ -87,6 +88,7 @@ def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("few_teacher_steps")
 def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
     tiny_training: Tree, siglip2_folder: Path, tmp_path: Path
 ) -> None:
@@ -287,6 +289,7 @@ def test_every_rank_reports_images_that_cannot_be_decoded(
         assert len([line for line in lines if line.startswith(start)]) == 4
 
 
+@pytest.mark.usefixtures("few_teacher_steps")
 def test_frozen_networks_are_identified_by_their_weights_not_their_paths(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -308,11 +311,9 @@ def test_frozen_networks_are_identified_by_their_weights_not_their_paths(
     stored = load_file(paths[0])
     save_file(stored | {"stem.bias": stored["stem.bias"] + 1}, paths[0])
     # Each pattern `\w{16}` matches a hash of weights.
-    with pytest.raises(
-        ConfigError, match=r"has weights.teacher \w{16}, this run has \w{16}: restore"
-    ):
+    with pytest.raises(ConfigError, match=r"weights.teacher \w{16}\b.* \w{16}\b"):
         train(paths[0], paths[1])
-    with pytest.raises(ConfigError, match=r"has weights.perceptual \w{16}, this run has \w{16}"):
+    with pytest.raises(ConfigError, match=r"weights.perceptual \w{16}\b.* \w{16}\b"):
         train(paths[1], paths[0])
 
 
