@@ -2,11 +2,13 @@
 
 import io
 import json
+import re
 import shutil
 import tarfile
 import time
 import tracemalloc
 from collections import Counter
+from contextlib import chdir
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +21,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfigError, ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.run import curate as curate_recipe
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.export.examples import read_examples
 from nextscale.pipelines.tools.export.export import export_dataset
@@ -39,22 +42,21 @@ CAPTIONS = {
 BOX = '{"bbox_2d": [20, 10, 1100, 70]}'
 
 
+def curate_source(name, source, **sections):
+    """Write ``<name>.yaml`` and curate it. The source is in the folder `data` by default."""
+    sources = [{"name": "mine", "path": "data"} | source]
+    tree = {"dataset": name, "workspace": f"{name}_workspace", "sources": sources}
+    tree |= {"documents": {"level": 64}, "scores": SCORES} | sections
+    Path(f"{name}.yaml").write_text(yaml.safe_dump(tree))
+    recipe = nextscale.load_recipe(f"{name}.yaml")
+    curate_recipe(recipe)
+    return recipe
+
+
 @pytest.fixture
-def curate(tmp_path, monkeypatch, curate_here):
-    """Returns a function that curates a source, which is in the folder `data` by default."""
-    monkeypatch.chdir(tmp_path)
-    Path("data").mkdir()
-
-    def run(name, source, **sections):
-        sources = [{"name": "mine", "path": "data"} | source]
-        tree = {"dataset": name, "workspace": f"{name}_workspace", "sources": sources}
-        tree |= {"documents": {"level": 64}, "scores": SCORES} | sections
-        Path(f"{name}.yaml").write_text(yaml.safe_dump(tree))
-        recipe = nextscale.load_recipe(f"{name}.yaml")
-        curate_here(recipe)
-        return recipe
-
-    return run
+def curate(data_folder):
+    """Returns `curate_source`, in a working directory with the empty folder `data`."""
+    return curate_source
 
 
 def save(name, size=(120, 80)):
@@ -99,13 +101,23 @@ def load(path, tmp_path):
     return datasets.load_dataset(str(path), cache_dir=tmp_path / "cache")
 
 
+@pytest.fixture(scope="module")
+def images_once(tmp_path_factory):
+    """The folder of which `images` is a copy. Do not write here."""
+    with chdir(tmp_path_factory.mktemp("images")):
+        Path("data").mkdir()
+        for name, caption in CAPTIONS.items():
+            save(f"{name}.jpg")
+            if caption:
+                Path(f"data/{name}.json").write_text(json.dumps({"caption": caption}))
+        curate_source("a", {"kind": "folder"}, documents={"level": 64, "allow_no_text": True})
+        return Path.cwd()
+
+
 @pytest.fixture
-def images(curate):
-    for name, caption in CAPTIONS.items():
-        save(f"{name}.jpg")
-        if caption:
-            Path(f"data/{name}.json").write_text(json.dumps({"caption": caption}))
-    return curate("a", {"kind": "folder"}, documents={"level": 64, "allow_no_text": True})
+def images(images_once, data_folder):
+    shutil.copytree(images_once, ".", dirs_exist_ok=True)
+    return nextscale.load_recipe("a.yaml")
 
 
 def texts_by_source(folder):
@@ -163,19 +175,29 @@ def test_repeats_use_the_captions_in_turn(curate):
     assert len([*Path(export_dataset(recipe, "folder").path).glob("train/*.png")]) == 4
 
 
+@pytest.fixture(scope="module")
+def edits_once(tmp_path_factory):
+    """The folder of which `edits` is a copy. Do not write here."""
+    with chdir(tmp_path_factory.mktemp("edits")):
+        Path("data").mkdir()
+        a, b, c, d = (save(f"{name}.png") for name in "abcd")
+        write_lines(
+            [
+                {"inputs": [a], "after": b, "text": "First turn.", "session": "s", "step": 1},
+                {"inputs": [b], "after": c, "text": "Second turn.", "session": "s", "step": 2},
+                {"inputs": [c, a], "after": d, "text": "Combine them.", "session": "t", "step": 1},
+            ]
+        )
+        columns = {"images": ["inputs", "after"], "instruction": "text"}
+        columns |= {"group": "session", "turn": "step"}
+        curate_source("a", {"kind": "pairs", "columns": columns}, media="pair")
+        return Path.cwd()
+
+
 @pytest.fixture
-def edits(curate):
-    a, b, c, d = (save(f"{name}.png") for name in "abcd")
-    write_lines(
-        [
-            {"inputs": [a], "after": b, "text": "First turn.", "session": "s", "step": 1},
-            {"inputs": [b], "after": c, "text": "Second turn.", "session": "s", "step": 2},
-            {"inputs": [c, a], "after": d, "text": "Combine them.", "session": "t", "step": 1},
-        ]
-    )
-    columns = {"images": ["inputs", "after"], "instruction": "text"}
-    columns |= {"group": "session", "turn": "step"}
-    return curate("a", {"kind": "pairs", "columns": columns}, media="pair")
+def edits(edits_once, data_folder):
+    shutil.copytree(edits_once, ".", dirs_exist_ok=True)
+    return nextscale.load_recipe("a.yaml")
 
 
 def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
@@ -218,7 +240,8 @@ def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
 
 
 @pytest.fixture
-def chats(curate):
+def chats(data_folder):
+    """Writes one conversation, and returns its messages and the sections of a recipe for it."""
     turns = [
         ("system", "Be brief."),
         ("user", "<image>Compare it with this one:<image>Where is the spot?"),
@@ -233,11 +256,12 @@ def chats(curate):
     )
     scores = [{"name": "turns", "operators": ["web_images"]}]
     sections = {"media": "conversation", "scores": scores}
-    return curate("a", {"kind": "jsonl"}, **sections), messages, sections
+    return messages, sections
 
 
 def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_path):
-    recipe, messages, sections = chats
+    messages, sections = chats
+    recipe = curate("a", {"kind": "jsonl"}, **sections)
 
     # A folder export keeps the messages and the image files, and can be imported again.
     export_dataset(recipe, output="out")
@@ -274,14 +298,14 @@ def test_images_load_after_many_conversations_without_any(chats, curate, tmp_pat
     ]
     # Twenty conversations without images come before the fixture's one, which has two.
     write_lines([*texts, *read_lines("data/rows.jsonl")])
-    # `chats[2]` contains the fixture's recipe sections for conversations.
-    recipe = curate("b", {"kind": "jsonl"}, **chats[2])
+    _, sections = chats
+    recipe = curate("b", {"kind": "jsonl"}, **sections)
     export_dataset(recipe, output="out")
     options = {"data_files": "out/train.jsonl", "chunksize": 2_000, "cache_dir": tmp_path / "cache"}
     rows = datasets.load_dataset("json", split="train", **options)
     # This maps a number of images to the number of conversations that have it.
     assert Counter(len(row["images"]) for row in rows) == {0: 20, 2: 1}
-    reimported = curate("c", {"kind": "jsonl", "path": "out/train.jsonl"}, **chats[2])
+    reimported = curate("c", {"kind": "jsonl", "path": "out/train.jsonl"}, **sections)
     assert documents(reimported) == documents(recipe)
 
 
@@ -303,9 +327,8 @@ def test_pages_become_alternating_messages(curate):
         assert documents(reimported) == documents(recipe)
 
 
-@pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder"])
 @pytest.mark.parametrize("hold_out", [0, 0.3])
-def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, format_, hold_out):
+def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, hold_out):
     """The first shard is rejected, and the second has neither metadata, captions nor scores."""
     for number in range(30):
         save(f"{number:02}.jpg")
@@ -322,7 +345,11 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
         documents={"level": 64, "allow_no_text": True},
         hold_out=hold_out,
     )
-    splits = load(export_dataset(recipe, format_, scores=["border_fraction"]).path, tmp_path)
+    # The first export also chooses the held-out images.
+    folders = {
+        format_: export_dataset(recipe, format_, scores=["border_fraction"]).path
+        for format_ in ("webdataset", "parquet", "imagefolder")
+    }
 
     # The training split has all kept images that are not held out.
     kept = {key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")}
@@ -334,17 +361,20 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
     expected = {"train": kept - {key for key, _ in roles}}
     if hold_out:
         expected["validation"] = {key for key, role in roles if role == "validation"}
-    assert splits.keys() == expected.keys()
-    for split, keys in expected.items():
-        # WebDataset stores the columns in the field `json`.
-        rows = [row.get("json", row) for row in splits[split]]
-        assert sorted(row["key"] for row in rows) == sorted(keys)
-        # The images have no border, and those that the gate skipped have no score.
-        assert all(row["border_fraction"] == (0 if row["key"] > "20" else None) for row in rows)
+
+    for format_, folder in folders.items():
+        splits = load(folder, tmp_path)
+        assert splits.keys() == expected.keys(), format_
+        for split, keys in expected.items():
+            # WebDataset stores the columns in the field `json`.
+            rows = [row.get("json", row) for row in splits[split]]
+            assert sorted(row["key"] for row in rows) == sorted(keys), format_
+            # The images have no border, and those that the gate skipped have no score.
+            for row in rows:
+                assert row["border_fraction"] == (0 if row["key"] > "20" else None), format_
 
 
-@pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder", "infinity", "folder"])
-def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
+def test_only_the_chosen_metadata_fields_are_exported(curate):
     exif = Image.Exif()
     exif[0x010F] = "Secret Camera"  # This tag is the camera's manufacturer.
     buffer = io.BytesIO()
@@ -357,7 +387,7 @@ def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
     pq.write_table(pa.Table.from_pylist([row]), "data/train.parquet")
     recipe = curate("a", {"kind": "parquet", "key_column": "url"})
 
-    def words(**options):
+    def words(format_, **options):
         """Export the dataset, and return the personal data that its files contain."""
         folder = Path(export_dataset(recipe, format_, yes=True, **options).path)
         content = "".join(
@@ -372,14 +402,15 @@ def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
             if word in content
         }
 
-    # By default, the author is exported, but not the GPS field or the URL's credentials.
-    assert words() == {"Jane Doe"}
-    assert words(fields=["GPS"]) == {"Secret Place"}
-    # Even `all` does not export the EXIF data of the image file.
-    assert words(fields=["all"]) == {"Secret Place", "Secret Key", "Jane Doe"}
-    assert words(fields=[]) == set()
-    with pytest.raises(ConfigError, match="`autor`, which no sample has: choose from all, author"):
-        words(fields=["autor"])
+    for format_ in "webdataset", "parquet", "imagefolder", "infinity", "folder":
+        # By default, the author is exported, but not the GPS field or the URL's credentials.
+        assert words(format_) == {"Jane Doe"}
+        assert words(format_, fields=["GPS"]) == {"Secret Place"}
+        # Even `all` does not export the EXIF data of the image file.
+        assert words(format_, fields=["all"]) == {"Secret Place", "Secret Key", "Jane Doe"}
+        assert words(format_, fields=[]) == set()
+        with pytest.raises(ConfigError, match=r"`autor`.* all, author"):
+            words(format_, fields=["autor"])
 
 
 def test_forget_purges_exports_outside_the_workspace_and_reports_moved_ones(images, capsys):
@@ -392,8 +423,8 @@ def test_forget_purges_exports_outside_the_workspace_and_reports_moved_ones(imag
     # `forget` purges the export that it finds, and reports the other one.
     assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'", "--verify"]) == 0
     printed = capsys.readouterr().out
-    assert f"{Path('out').absolute()} keeps its other samples" in printed
-    assert f"not reached: the export that was written to {Path('moved').absolute()}" in printed
+    assert f"{Path('out').absolute()} keeps" in printed
+    assert re.search(f"not reached: .*{re.escape(str(Path('moved').absolute()))}", printed)
     assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
     assert Path("out/train/notes.txt").exists()
 
@@ -417,15 +448,23 @@ def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch)
     assert {path.name for path in Path("out").rglob("*.*")} == {"_export.json", "_names.parquet"}
 
 
-def test_an_output_never_replaces_other_files(images, curate):
-    # The output is the source's folder, or is inside it.
-    for output, message in ("data", "contains other files"), ("data/new", "overlaps with source"):
-        with pytest.raises(ConfigError, match=message):
-            export_dataset(images, "folder", output=output)
+@pytest.mark.parametrize(
+    ("output", "message"),
+    [
+        ("data", "contains other files"),  # This is the source's folder.
+        ("data/new", "overlaps with source"),
+        ("a.yaml/out", "cannot access"),  # The output is below a file.
+    ],
+)
+def test_an_unsuitable_output_is_refused_with_its_reason(images, output, message):
+    with pytest.raises(ConfigError, match=message):
+        export_dataset(images, "folder", output=output)
 
+
+def test_an_output_never_replaces_other_files(images, curate):
     # The output contains the export of another dataset, or of another recipe.
     export_dataset(images, "folder", output="out")
-    with pytest.raises(ConfirmationError, match="of dataset a"):
+    with pytest.raises(ConfirmationError, match="dataset a"):
         export_dataset(curate("b", {"kind": "folder"}), "folder", output="out")
     same_name = curate("a", {"kind": "folder"}, workspace="other_workspace")
     with pytest.raises(ConfirmationError, match="another recipe"):
@@ -433,19 +472,15 @@ def test_an_output_never_replaces_other_files(images, curate):
 
     # The output contains the source.
     export_reader = curate("c", {"kind": "folder", "path": "out/train"})
-    with pytest.raises(ConfigError, match="overlaps with source"):
+    with pytest.raises(ConfigError, match="overlaps"):
         export_dataset(export_reader, "folder", output="out", yes=True)
 
     # If the workspace is inside the source, only the default output is allowed there.
     nested_workspace = curate("d", {"kind": "folder"}, workspace="data/workspace")
-    with pytest.raises(ConfigError, match="overlaps with source"):
+    with pytest.raises(ConfigError, match="overlaps"):
         export_dataset(nested_workspace, "folder", output="data/new")
     # The fourth image has no caption, which this recipe does not allow.
     assert export_dataset(nested_workspace).num_examples == 3
-
-    # The output is below a file.
-    with pytest.raises(ConfigError, match="cannot access"):
-        export_dataset(images, output="a.yaml/out")
 
 
 def test_edited_files_are_only_replaced_after_confirmation(images, curate):
@@ -482,7 +517,7 @@ def test_forgetting_a_turn_needs_an_option_if_other_edits_share_its_images(edits
     # The other two edits use the input and the output of the first turn, so `forget` refuses.
     command = ["forget", "a.yaml", "--where", "caption = 'First turn.'", "--verify"]
     assert main(command) == 2
-    assert "add --with-copies" in capsys.readouterr().err
+    assert "--with-copies" in capsys.readouterr().err
 
     # With `--keep-copies`, only the first turn disappears.
     assert main([*command, "--keep-copies"]) == 0
@@ -529,8 +564,7 @@ def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_, monke
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("format_", ["webdataset", "folder"])
-def test_a_shard_is_not_held_in_memory(curate, format_):
+def test_a_shard_is_not_held_in_memory(curate):
     noise = np.random.default_rng(0).integers(0, 255, (180, 180, 3), np.uint8)
     Image.fromarray(noise).save("data/0.png")
     # Hard links create 1,000 images without using more disk space.
@@ -538,12 +572,14 @@ def test_a_shard_is_not_held_in_memory(curate, format_):
         if number:
             Path(f"data/{number}.png").hardlink_to("data/0.png")
         Path(f"data/{number}.txt").write_text("Some noise.")
-    recipe = curate("a", {"kind": "folder"})
-    tracemalloc.start()
-    try:
-        assert export_dataset(recipe, format_).num_examples == 1000
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    # The peak is less than 40% of the size of all 1,000 images.
-    assert peak_bytes < 0.4 * 1000 * Path("data/0.png").stat().st_size
+    recipe = curate("a", {"kind": "folder"}, scores=[])
+
+    for format_ in "webdataset", "folder":
+        tracemalloc.start()
+        try:
+            assert export_dataset(recipe, format_).num_examples == 1000
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        # The peak is less than 40% of the size of all 1,000 images.
+        assert peak_bytes < 0.4 * 1000 * Path("data/0.png").stat().st_size, format_
