@@ -25,6 +25,8 @@ from tests.pipelines.stages.recaption.example_captions import packed_texts
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
 
 pytestmark = pytest.mark.xdist_group("explore")
+# Only the search for similar images needs embeddings, which take most of the time.
+SCORES = [{"name": "heuristics", "operators": ["perceptual_hash", "colour"]}]
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +36,7 @@ def recipe(tmp_path_factory, photos):
         add_shapes(range(60))
         add_photos(photos)
         decide = {"rules": [{"name": "red", "keep": "caption NOT LIKE '%red %' AND width > 0"}]}
-        return curate_scenes(decide=decide)
+        return curate_scenes(decide=decide, scores=SCORES)
 
 
 @pytest.fixture(scope="module")
@@ -56,17 +58,26 @@ def serve(recipe):
         explorer.close()
 
 
-@pytest.fixture
-def page(address):
+@pytest.fixture(scope="module")
+def browser():
     if (chromium := shutil.which("chromium")) is None:
         pytest.skip("needs chromium")
     expect.set_options(timeout=60_000)  # The default of 5 s is too short for a busy machine.
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium)
-        page = browser.new_context(permissions=["clipboard-read", "clipboard-write"]).new_page()
-        page.goto(address)
-        yield page
+        yield browser
         browser.close()
+
+
+@pytest.fixture
+def page(browser):
+    """An empty page, which shares no state with those of other tests."""
+    with browser.new_context(permissions=["clipboard-read", "clipboard-write"]) as context:
+        yield context.new_page()
+
+
+def filtered(address, where):
+    return f"{address}?{urlencode({'where': where})}"
 
 
 def show(page, where):
@@ -92,7 +103,8 @@ def test_a_tile_shows_both_sides_if_a_rule_reads_its_size(tmp_path, monkeypatch)
 
 
 @pytest.mark.integration
-def test_conditions_and_histograms_filter_the_grid(page, recipe):
+def test_conditions_and_histograms_filter_the_grid(page, address, recipe):
+    page.goto(address)
     # The dataset has 60 shapes and 9 photos, and a page shows 48 samples.
     assert (total(page), page.locator("figure img").count()) == (69, 48)
     show(page, "status = 'rejected' OR width > 500")
@@ -139,7 +151,7 @@ def test_the_report_is_short_and_folds_the_rules_that_reject_nothing(
     rules = [{"name": f"idle{number}", "keep": f"width > {number}"} for number in range(12)]
     rules += [{"name": "wide", "keep": "width < 600"}, {"name": "high", "keep": "height < 500"}]
     page.set_viewport_size({"width": 1280, "height": 900})
-    page.goto(Path(write_report(curate_scenes(decide={"rules": rules}))).as_uri())
+    page.goto(Path(write_report(curate_scenes(decide={"rules": rules}, scores=SCORES))).as_uri())
     assert page.evaluate("document.documentElement.scrollHeight") < 4 * 900
     expect(page.locator("#stages a").first).to_contain_text("of 36 samples pass the rules")
 
@@ -152,21 +164,25 @@ def test_the_report_is_short_and_folds_the_rules_that_reject_nothing(
 
 
 @pytest.mark.integration
-def test_a_click_finds_similar_images_and_the_history(page):
-    # Any tile would do except the first, because the clicked image must move to the front.
-    clicked_id = page.locator("figure").nth(5).get_attribute("data-id")
-    page.locator("a.similar").nth(5).click()
-    page.wait_for_url("**like=**")
-    assert page.locator("figure").first.get_attribute("data-id") == clicked_id
+def test_a_click_finds_similar_images_and_the_history(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    add_shapes(range(8))
+    with serve(curate_scenes()) as address:
+        page.goto(address)
+        # Any tile would do except the first, because the clicked image must move to the front.
+        clicked_id = page.locator("figure").nth(5).get_attribute("data-id")
+        page.locator("a.similar").nth(5).click()
+        page.wait_for_url("**like=**")
+        assert page.locator("figure").first.get_attribute("data-id") == clicked_id
 
-    # A sample's history lists its rows in the tables.
-    page.locator("a.history").first.click()
-    expect(page.locator("main")).to_contain_text("decisions/scenes")
+        # A sample's history lists its rows in the tables.
+        page.locator("a.history").first.click()
+        expect(page.locator("main")).to_contain_text("decisions/scenes")
 
 
 @pytest.mark.integration
-def test_keyboard_shortcuts_save_labels(page, recipe):
-    show(page, "key LIKE '00%'")
+def test_keyboard_shortcuts_save_labels(page, address, recipe):
+    page.goto(filtered(address, "key LIKE '00%'"))
     ids = [tile.get_attribute("data-id") for tile in page.locator("figure").all()]
     # `y` answers yes and moves on, so tiles 0 and 2 get a yes. `r` answers no for the rest, and `u`
     # removes the label of tile 2.
@@ -187,9 +203,9 @@ def test_keyboard_shortcuts_save_labels(page, recipe):
 
 
 @pytest.mark.integration
-def test_captions_names_and_conditions_cannot_inject_html(page):
+def test_captions_names_and_conditions_cannot_inject_html(page, address):
     # `HOSTILE` contains an <img> tag, and is the caption of the file `<b>x&.png`.
-    show(page, f"caption = '{HOSTILE}'")
+    page.goto(filtered(address, f"caption = '{HOSTILE}'"))
     assert page.inner_text(".caption") == HOSTILE
     assert page.inner_text(".key") == "<b>x&.png"
     # The only image is the thumbnail. An injected tag would add an element, also in the history.
@@ -214,7 +230,9 @@ def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
         {"name": "a", "keep": "key <> 'a.png'"},
         {"name": "copy", "keep": "NOT exact_duplicate"},
     ]
-    dataset = nextscale.open(write_recipe("image", decide={"rules": rules}))
+    dataset = nextscale.open(
+        write_recipe("image", decide={"rules": rules}, documents={"level": 64})
+    )
     dataset.curate()
 
     def tile(name):
@@ -248,7 +266,7 @@ def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
     expected = {"The image a.", new_caption, "The image d."}
     export = Path(dataset.export("folder").path)
     assert {path.read_text().strip() for path in export.rglob("*.txt")} == expected
-    assert {text for texts in packed_texts("d-256") for text in texts} == expected
+    assert {text for texts in packed_texts("d-64") for text in texts} == expected
 
 
 def count_playing_videos(page):
@@ -333,4 +351,4 @@ def test_requests_need_the_token_and_a_local_host_name(address):
 def test_sql_can_only_use_the_columns(address, field, sql):
     assert status_of(f"{address}?{urlencode({field: sql})}") == 400
     # The server still works after it has refused the query.
-    assert status_of(address) == 200
+    assert status_of(filtered(address, "key = '000.png'")) == 200
