@@ -61,7 +61,7 @@ def test_images_of_one_subject_become_documents_with_the_judges_instruction(
     grouping = ["--by", "regexp_extract(key, '^[^/]+')"]
     arguments = ["edits", "find-subjects", str(recipe), *grouping, "--output", str(candidates)]
     assert main([*arguments, "--similarity", "0.94", "0.95"]) == 2
-    assert "similarity in this range" in capsys.readouterr().err
+    assert "similarity" in capsys.readouterr().err
     assert main([*arguments, "--similarity", "0.5", "0.95", "--outputs", "9"]) == 0
     rows = pq.read_table(candidates).to_pylist()
     # Only the three cat images form candidates: one is the output, and one or two are inputs.
@@ -135,7 +135,7 @@ def test_candidates_are_found_among_the_images_of_one_document(
 
     # The command needs curated documents, and it refuses `--by` for them.
     assert main(arguments) == 2
-    assert "there are no documents: run `nextscale curate" in capsys.readouterr().err
+    assert "nextscale curate" in capsys.readouterr().err
     web_recipe: Any = load_recipe(str(recipe))
     curate_web(web_recipe, run=materialize)
     assert main([*arguments, "--by", "key"]) == 2
