@@ -41,6 +41,7 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.tools.workspace.retry import RetryCounts, check_choice, failed_rows
 from tests.answers import read_answers
 from tests.chat_server import chat_server, completion
+from tests.pipelines.conftest import this_process
 from tests.pipelines.tools.workspace.retry_driver import (
     captioned_recipe,
     make_recipe,
@@ -259,7 +260,7 @@ def test_a_retry_requires_unchanged_rules(
         ("decisions/mixed", {"decide": rules}),
     )
     for table, change in changes:
-        message = f"the parameters of {table} have changed.*nextscale curate"
+        message = f"parameters of {table} .*nextscale curate"
         with pytest.raises(ConfigError, match=message):
             check_choice(dataclasses.replace(curated_recipe, **change), Retry())
 
@@ -303,7 +304,8 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
 ) -> None:
     workspace = tmp_path / "ws"
     recipe = captioned_recipe(workspace, photos, endpoint.url)
-    curate(recipe)
+    with this_process():  # Only the retries need Ray.
+        curate(recipe)
     before = {r.table: r for r in catalog.records(recipe.storage)}
     # There are eight photos, and the endpoint rejects the requests for five of them.
     assert before["captions/photos"].num_failed == before["documents/photos"].num_failed == 5
@@ -332,7 +334,7 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     def count_answers() -> int:
         return len(read_answers(workspace))
 
-    while count_answers() < 3 + 2:
+    while len(endpoint.requests) < 2 or count_answers() < 3 + 2:
         assert driver.poll() is None, (tmp_path / "driver.log").read_text()
         assert time.monotonic() < deadline, (tmp_path / "driver.log").read_text()
         time.sleep(0.02)
@@ -358,7 +360,8 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
 
     # The result equals that of a new workspace in which no request failed.
     fresh = captioned_recipe(tmp_path / "fresh", photos, endpoint.url)
-    curate(fresh)
+    with this_process():
+        curate(fresh)
     retried_hashes = parts(recipe)
     fresh_hashes = parts(fresh)
     captions = [

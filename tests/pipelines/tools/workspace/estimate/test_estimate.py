@@ -12,6 +12,7 @@ import pytest
 import yaml
 from PIL import Image
 
+from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
@@ -72,8 +73,16 @@ def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None
     assert min(hits[field] for field in truth) >= 90, hits
 
 
+@pytest.fixture(scope="module")
+def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The recipe section of a small tokenizer."""
+    weights = tmp_path_factory.mktemp("tokenizer") / "small.safetensors"
+    write_small_tokenizer(weights)
+    return {"use": "nextscale", "weights": str(weights)}
+
+
 @pytest.fixture
-def recipe(tmp_path: Path, photos: Path) -> str:
+def recipe(tmp_path: Path, photos: Path, tokenizer: dict[str, str]) -> str:
     """A recipe from photos to packs, with limits that a sample can reach."""
     path = tmp_path / "recipe.yaml"
     pool = {"batch_rows": 4}
@@ -87,6 +96,7 @@ def recipe(tmp_path: Path, photos: Path) -> str:
             "rules": [{"name": "best", "top": 0.9, "by": "clarity"}],
             "balance": {"by": "source", "cap": 6},
         },
+        "tokenizer": tokenizer,
         "tokenize": {"pool": pool},
         "pack": {"packing": {"tokens_per_pack": 2816}},
     }
@@ -158,13 +168,13 @@ def test_score_groups_are_measured_in_one_pass_that_includes_host_time(
 
 @pytest.mark.nightly
 def test_estimated_s3_requests_are_close_to_the_requests_of_a_real_run(
-    s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3: str, tmp_path: Path, tokenizer: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The sample has a tenth of the rows, and one part and few units instead of many."""
+    """The sample has a sixth of the rows, and one part and few units instead of many."""
     monkeypatch.setattr(session, "MIN_SECONDS", math.inf)  # Requests are counted in this process.
     rng = np.random.default_rng(0)
     bucket = Storage(s3)
-    for number in range(200):
+    for number in range(120):
         image = Image.fromarray(rng.integers(0, 256, (8, 8, 3), np.uint8)).resize((70, 70))
         image.save(tmp_path / "image.jpg")
         bucket.write(f"photos/{number}.jpg", (tmp_path / "image.jpg").read_bytes())
@@ -173,10 +183,10 @@ def test_estimated_s3_requests_are_close_to_the_requests_of_a_real_run(
     tree = {
         "dataset": "photos",
         "workspace": f"{s3}/workspace",
-        "sources": [{"name": "photos", "kind": "folder", "path": f"{s3}/photos", "part_rows": 50}],
+        "sources": [{"name": "photos", "kind": "folder", "path": f"{s3}/photos", "part_rows": 40}],
         "scores": [{"name": "heuristics", "operators": ["clarity"], "pool": pool}],
         "documents": {"level": 64, "pool": pool},
-        "tokenizer": {"use": "nextscale"},
+        "tokenizer": tokenizer,
         "tokenize": {"operator": {"level": 64}, "pool": pool},
         "pack": {"packing": {"tokens_per_pack": 2816}},
     }

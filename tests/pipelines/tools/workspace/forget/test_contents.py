@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.growth import write_small_tokenizer
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.projects import (
     COPY_RULE,
@@ -90,7 +91,9 @@ def test_samples_that_share_a_file_need_a_choice(choice, kept):
     # The first two pages share image 9. `kept` lists the first image of each remaining page.
     users = save_users("web", (1, 9), (2, 9), (4, 5))
     request = ("forget", users, "--where", "(metadata ->> 'first') = '1'")
-    assert "share a file (users/rows.jsonl#" in command(*request, "--yes", status=2)
+    refusal = command(*request, "--yes", status=2)
+    assert "(users/rows.jsonl#" in refusal
+    assert "--keep-copies" in refusal
     command(*request, choice, "--verify")
 
     # The new page (3, 1) is never kept, because image 1 belonged only to the removed page.
@@ -150,24 +153,26 @@ def test_removed_footage_is_also_removed_from_the_clips_of_other_sources():
     assert select(spans) == [("other", 4), ("spans", 3)]
 
 
-@pytest.mark.parametrize("name", ["0.png", "./0.png"])
 @pytest.mark.parametrize("layout", ["key column", "path", "conversation"])
-def test_a_file_of_the_same_name_in_another_folder_is_not_blocked(layout, name):
+def test_a_file_of_the_same_name_in_another_folder_is_not_blocked(layout):
     is_chat = layout == "conversation"
     source = {"key_column": "id"} if layout == "key column" else {}
     recipe = save_recipe("data", "jsonl", source, media="conversation" if is_chat else "image")
 
-    def deliver(month, seed):
-        save_image(f"data/{month}/0.png", seed)
-        row = conversation([name], "Red.") if is_chat else {"image": name, "caption": "Red."}
-        save_rows(f"data/{month}/rows.jsonl", [row | {"id": month}])
+    def deliver(month, first_seed):
+        rows = []
+        for number, name in enumerate(("0.png", "./1.png")):
+            save_image(f"data/{month}/{name}", first_seed + number)
+            row = conversation([name], "Red.") if is_chat else {"image": name, "caption": "Red."}
+            rows.append(row | {"id": f"{month} {number}"})
+        save_rows(f"data/{month}/rows.jsonl", rows)
         command("curate", recipe)
 
-    # Each month's folder has a different image with the name 0.png.
+    # Each month's folder has different images with the names 0.png and 1.png.
     deliver("January", 0)
     command("forget", recipe, "--where", "true")
-    deliver("February", 1)
-    assert select(f"SELECT metadata ->> 'id' {KEPT}") == ["February"]
+    deliver("February", 2)
+    assert select(f"SELECT metadata ->> 'id' {KEPT}") == ["February 0", "February 1"]
 
 
 def test_the_input_of_a_deleted_edit_does_not_join_another_edit():
@@ -236,7 +241,9 @@ def test_a_file_that_once_had_the_removed_image_returns_in_an_unchanged_part(mod
     save_image("other/a.png", 0, caption="Ben swims.")
     save_image("other/b.png", 1, caption="Cem swims.")
     sources = [{"name": name, "kind": "folder", "path": name} for name in ("photos", "other")]
+    write_small_tokenizer(Path("small.safetensors"))
     sections = {"tokenize": {"operator": {"level": 64}}, "pack": {"mode": mode}}
+    sections["tokenizer"] = {"use": "nextscale", "weights": "small.safetensors"}
     recipe = save_recipe("photos", sources=sources, **sections, **DEDUPLICATION)
     command("curate", recipe)
     # Ben's file was a copy of Anna's image, and now gets different content.

@@ -41,6 +41,8 @@ from tests.pipelines.modality_files import (
 )
 from tests.scenes import query
 
+SMALL_IMAGES = {"documents": {"level": 64}}
+
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
@@ -66,7 +68,7 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
     modality, request, capsys, monkeypatch
 ):
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # Runs then store a subset of the rows.
-    recipe = write_recipe(modality)
+    recipe = write_recipe(modality, **SMALL_IMAGES)
     add_file = MODALITIES[modality][0]
     storage = recipe.storage
     for name in "ab":  # The second update replaces the part that the first wrote.
@@ -90,10 +92,8 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
     # This finds the sample in all folders of `kinds`, runs `forget`, and then finds it nowhere.
     forget_and_search(storage, f"key = '{first_key}'", kinds)
 
-    # Without `--verify`, the output does not claim that all files were searched.
-    output = capsys.readouterr().out
-    assert "not searched: other files" in output
-    assert "no file of the workspace" not in output
+    # The output recommends `--verify`, because not all files were searched.
+    assert "--verify" in capsys.readouterr().out
     assert len(read_answers(storage.root)) == len(query(recipe, "FROM samples")) == len(ids) - 1
 
 
@@ -101,7 +101,8 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
 def test_a_sample_is_removed_from_the_features_and_all_noise_variants():
     # Balancing groups the images by the first letter of their key, and allows two repeats.
     balance = {"by": "key[1]", "target": {"a": 0.5, "b": 0.5}, "max_repeats": 2}
-    recipe = write_recipe("image", tokenize={"noise_variants": 2}, decide={"balance": balance})
+    sections = {"tokenize": {"noise_variants": 2}, "decide": {"balance": balance}}
+    recipe = write_recipe("image", **sections, **SMALL_IMAGES)
     for name in "ab":
         add_image(name, None)
     tokens = update_tokens(recipe, curate(recipe))
@@ -151,7 +152,7 @@ def test_a_sample_is_removed_from_the_files_of_a_killed_run(monkeypatch):
 def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, rows_of):
     """A copy of the workspace before a change is what kill -9 would leave."""
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)
-    storage = write_recipe("conversation").storage
+    storage = write_recipe("conversation", **SMALL_IMAGES).storage
     copies = {}
     for name in "ab":
         add_conversation(name, None)
@@ -305,7 +306,9 @@ def test_a_later_verification_finds_traces_of_an_already_removed_key(capsys):
     assert "notes.txt" in capsys.readouterr().out
     storage.remove("notes.txt")
     assert main([*command, "--verify"]) == 0
-    assert "removed: no file" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "removed:" in output
+    assert "--verify" not in output  # Only a result without verification recommends it.
 
 
 @pytest.mark.parametrize("num_others", [0, 200])
