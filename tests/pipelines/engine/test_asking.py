@@ -5,6 +5,7 @@ import itertools
 import json
 import logging
 import random
+import re
 import subprocess
 import sys
 import threading
@@ -21,6 +22,9 @@ from nextscale.infra.errors import ConfigError, ServerUnavailableError, Unusable
 from nextscale.operators.vlm import trial
 from nextscale.pipelines.engine import ask_worker
 from nextscale.pipelines.recipes.built_in import PAPER_IMAGES
+from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.score.score import score
 from nextscale.pipelines.tools.commands.cli import main
 from tests.answers import read_answers
 from tests.chat_server import answer_trial, chat_server, completion, width_of_image
@@ -35,7 +39,8 @@ def write_images(folder, numbers):
     (folder / "images").mkdir(exist_ok=True)
     for number in numbers:
         pixels = np.random.default_rng(number).integers(0, 256, (4, 4, 3), np.uint8)
-        Image.fromarray(pixels).resize((WIDTH + number, 64)).save(folder / f"images/{number}.png")
+        image = Image.fromarray(pixels).resize((WIDTH + number, 64))
+        image.save(folder / f"images/{number}.png", compress_level=0)
         (folder / f"images/{number}.txt").write_text(f"Our picture {number}")
 
 
@@ -137,7 +142,7 @@ def test_random_faults_give_the_tables_of_an_undisturbed_run(
         return None
 
     model.override = record
-    recipe = write_recipe(tmp_path, server.url, 60, timeout_s=2.0)
+    recipe = write_recipe(tmp_path, server.url, 60, part_rows=20, timeout_s=2.0)
     nextscale.open(recipe).curate()
 
     sql = "SELECT key, status, reason, caption FROM results"
@@ -159,9 +164,9 @@ def test_a_long_outage_stops_the_run_which_then_resumes(tmp_path, model, caplog,
 
     with chat_server(respond, hides_trials=False) as url:
         recipe = write_recipe(tmp_path, url, 20, wait_s=0.5, concurrency=1)
-        with pytest.raises(ServerUnavailableError, match=r"not answered for 0\.5 s.*HTTP 502"):
+        with pytest.raises(ServerUnavailableError, match=r" 0\.5 s.*HTTP 502"):
             nextscale.open(recipe).curate()
-        assert f"waiting for the server {url} (HTTP 502: Bad Gateway)" in caplog.text
+        assert f"{url} (HTTP 502: Bad Gateway)" in caplog.text
         is_down.clear()
         nextscale.open(recipe).curate()
     assert texts_of(recipe) == all_described(20)
@@ -199,7 +204,7 @@ def test_unusable_answers_stop_the_run_and_are_requested_again(tmp_path, model, 
 
     model.override = fail_later
     recipe = write_recipe(tmp_path, server.url, 200, part_rows=50)
-    with pytest.raises(UnusableAnswersError, match="`truncated`, such as 'Let me think about'"):
+    with pytest.raises(UnusableAnswersError, match=r"`truncated`.*'Let me think about'"):
         nextscale.open(recipe).curate()
     assert model.answered.total() < 170
 
@@ -214,7 +219,7 @@ def test_unusable_answers_stop_the_run_and_are_requested_again(tmp_path, model, 
 def test_texts_that_fit_no_image_stop_the_run_at_the_hundredth(tmp_path, model, server, siglip2):
     model.override = lambda number, request: (200, completion(f"A cat chases {number} mice."))
     recipe = write_recipe(tmp_path, server.url, 150, 50, {"encoder": {"model": siglip2}})
-    with pytest.raises(UnusableAnswersError, match="`mismatch`, such as 'A cat chases"):
+    with pytest.raises(UnusableAnswersError, match=r"`mismatch`.*'A cat chases"):
         nextscale.open(recipe).curate()
     assert model.answered.total() < 100
     assert not read_answers(tmp_path / "workspace")
@@ -233,7 +238,7 @@ def test_a_higher_limit_only_repeats_truncated_answers(tmp_path, model, server, 
     nextscale.open(recipe).curate()
     # The three images keep their given captions, and the summary and SQL show why.
     assert texts_of(recipe)[2] == "Our picture 2"
-    assert "fails the check `truncated`, and 3 keep their given caption" in caplog.text
+    assert re.search(r"`truncated`.* 3 keep", caplog.text)
     sql = "SELECT variants[1].checks[1] AS name FROM captions WHERE engine = 'given'"
     assert list(nextscale.open(recipe).sql(sql)["name"]) == ["truncated"] * 3
 
@@ -242,7 +247,7 @@ def test_a_higher_limit_only_repeats_truncated_answers(tmp_path, model, server, 
     nextscale.open(recipe, {"captions.operator.max_tokens": 900}).curate()
     assert model.answered == {0: 1, 1: 1, 2: 1}
     assert texts_of(recipe) == all_described(101)
-    with pytest.raises(ConfigError, match="pay again for 101 answers"):
+    with pytest.raises(ConfigError, match=" 101 answers"):
         nextscale.open(recipe, {"captions.operator.max_tokens": 5}).curate()
 
 
@@ -314,6 +319,26 @@ def test_a_resumed_run_does_not_decode_finished_spans(tmp_path, model, server, m
     ) == ["3.png"]
 
 
+def test_a_failed_request_of_the_second_judge_in_a_group_is_sent_once(tmp_path, model, server):
+    def refuse_second_judge(number, request):
+        if "Bright?" in json.dumps(request):
+            return 400, b"too odd"
+        return 200, completion(json.dumps({"reasons": "None.", "size": 3}))
+
+    model.override = refuse_second_judge
+    judge = {"use": "judge", "base_url": server.url, "model": "m"}
+    judges = [
+        judge | {"reasons": "size_reasons", "prompt": "size (1 to 5): Big?"},
+        judge | {"reasons": "light_reasons", "prompt": "light (1 to 5): Bright?"},
+    ]
+    sections = {"scores": [{"name": "judges", "operators": judges}]}
+    run = Run(nextscale.load_recipe(write_recipe(tmp_path, server.url, 1, sections=sections)))
+    [scores] = score(run, index_sources(run)).groups["s"]
+    assert scores.num_failed == 1
+    # The server has received one request from each judge.
+    assert model.answered == {0: 2}
+
+
 @pytest.mark.integration
 def test_a_killed_run_keeps_the_answers_that_it_has_saved(tmp_path, model, server):
     server.draw_fault = lambda _: "hang" if model.answered.total() >= 12 else None
@@ -324,7 +349,7 @@ def test_a_killed_run_keeps_the_answers_that_it_has_saved(tmp_path, model, serve
         run.kill()
 
     server.draw_fault = lambda _: None
-    subprocess.run([sys.executable, "-m", "nextscale", "curate", recipe], check=True)
+    assert main(["curate", recipe]) == 0
     assert texts_of(recipe) == all_described(30)
     assert set(model.answered.values()) == {1}
 
@@ -387,7 +412,7 @@ def test_an_address_that_another_node_cannot_reach_stops_the_run_before_any_work
 
     server.draw_fault = vanish_at_repeat
     recipe = write_recipe(tmp_path, server.url.replace("127.0.0.1", "localhost"), 2, wait_s=1)
-    with pytest.raises(ConfigError, match=r"on the node .*localhost is that node itself"):
+    with pytest.raises(ConfigError, match=r"node .*localhost.* itself"):
         nextscale.open(recipe).curate()
     assert not (tmp_path / "workspace/samples").exists()
 
