@@ -1,5 +1,6 @@
 """Editors get a schema that accepts every recipe of the project and rejects misspelled keys."""
 
+import json
 from pathlib import Path
 
 import jsonschema
@@ -18,9 +19,24 @@ def validator():
     return jsonschema.Draft202012Validator(recipe_schema())
 
 
-@pytest.mark.nightly  # The schema repeats all operators in many places, so this takes 20 s.
+def without_repeats(value, seen):
+    """Return a schema in which only the first of several equal object schemas has its content."""
+    if isinstance(value, list):
+        return [without_repeats(item, seen) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.get("type") == "object":
+        text = json.dumps(value)
+        if text in seen:
+            return {}
+        seen.add(text)
+    return {key: without_repeats(item, seen) for key, item in value.items()}
+
+
+@pytest.mark.nightly
 def test_the_schema_follows_the_json_schema_standard(validator):
-    jsonschema.Draft202012Validator.check_schema(validator.schema)
+    # The schema repeats all operators in many places, and checking each copy would take 15 s.
+    jsonschema.Draft202012Validator.check_schema(without_repeats(validator.schema, set()))
 
 
 def read(path: Path):
