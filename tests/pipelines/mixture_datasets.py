@@ -8,7 +8,8 @@ import numpy as np
 import yaml
 from PIL import Image
 
-import nextscale
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 
 END = "<|endoftext|>"
 USER = "<|im_start|>user\n"
@@ -98,8 +99,9 @@ def write_clips(numbers, starts=(0,)):
     for number in numbers:
         with av.open(f"clips/{number}.mp4", "w") as video:
             stream = video.add_stream("libx264", rate=8, width=128, height=128, pix_fmt="yuv420p")
+            background = picture(number, 128)
             for step in range(8 * (max(starts) + 3)):
-                frame = picture(number, 128)
+                frame = background.copy()
                 angle = step / 5
                 place = round(44 + 35 * np.cos(angle)), round(44 + 35 * np.sin(angle))
                 frame.paste(patch.resize((40, 40)), place)
@@ -130,7 +132,8 @@ def write_recipe(dataset, **sections):
     if modality in ("image", "pair", "video"):
         tree["scores"] = [{"name": "files", "operators": ["clarity"]}]
     if modality == "video":
-        tree["frames"] = {"every_s": 1, "max_frames": 2, "flow": {"method": "dis"}}
+        flow = {"method": "dis", "short_side": 128}
+        tree["frames"] = {"every_s": 1, "max_frames": 2, "flow": flow}
     Path(f"{dataset}.yaml").write_text(yaml.safe_dump(tree | sections))
     return f"{dataset}.yaml"
 
@@ -155,5 +158,5 @@ def write_mixture(name, *components, size=600, **sections):
 
 
 def query(sql):
-    with nextscale.connect("workspace") as con:
+    with catalog.connect(Storage("workspace"), query=sql) as con:
         return con.sql(sql).fetchall()

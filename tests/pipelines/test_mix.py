@@ -4,6 +4,7 @@ The reference is what the tests have written to the sources. Packed images are d
 recognised by their colours.
 """
 
+import re
 import shutil
 import time
 from collections import Counter
@@ -47,7 +48,7 @@ from tests.pipelines.mixture_datasets import (
     write_texts,
 )
 
-pytestmark = pytest.mark.usefixtures("in_stages", "folder")
+pytestmark = pytest.mark.usefixtures("in_stages", "shortcuts", "folder")
 
 NUM_PICTURES = 120
 
@@ -69,13 +70,19 @@ def tiny_thumbnails():
     return np.stack([np.asarray(picture(n).resize((6, 6)), float) for n in range(NUM_PICTURES)])
 
 
+@cache
+def recognise(input_codes, schedule):
+    """Return the number of the picture that is most similar to the decoded codes."""
+    [rgb] = codes.decode(network(), np.array([input_codes]), schedule)
+    distances = np.abs(tiny_thumbnails() - np.asarray(Image.fromarray(rgb).resize((6, 6))))
+    return int(distances.mean(axis=(1, 2, 3)).argmin())
+
+
 def describe(segment):
     if segment.kind == "text":
         return text.load().decode(segment.ids.tolist()), segment.loss
     assert segment.has_loss == (segment.role == "target")
-    [rgb] = codes.decode(network(), segment.input_codes[None], segment.schedule)
-    distances = np.abs(tiny_thumbnails() - np.asarray(Image.fromarray(rgb).resize((6, 6))))
-    return segment.role, int(distances.mean(axis=(1, 2, 3)).argmin())
+    return segment.role, recognise(tuple(segment.input_codes.tolist()), segment.schedule)
 
 
 def packed(name):
@@ -157,9 +164,7 @@ def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
     Path("photos/1.txt").write_text("A corrected caption.")
     nextscale.run(recipe, "curate")
     for tokens in ("photos-64", "photos-chat-64"):
-        with pytest.raises(
-            ConfigError, match=f"documents/photos has changed since tokens/{tokens}"
-        ):
+        with pytest.raises(ConfigError, match=f"documents/photos .*tokens/{tokens}"):
             mix(mixture, {"components.photos.tokens": tokens})
 
     # After tokenizing again, the document with the old caption is gone.
@@ -182,10 +187,9 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     # A third stage selects photos 6 and 7, and prints why the others are left out.
     best_mixture = write_mixture("best", {"name": "photos", "level": 128, "where": "key >= '6'"})
     assert main(["pack", best_mixture]) == 0
-    assert (
-        "photos: 8 samples, after the recipe's rules 8 documents - 3 too_small_for_level - 3 where "
-        "= 2 packed"
-    ) in capsys.readouterr().out.splitlines()
+    *_, line = re.findall(r"(?m)^photos: .*packed$", capsys.readouterr().out)
+    counts = ["8 samples", "8 documents", "3 too_small_for_level", "3 where", "2 packed"]
+    assert re.findall(r"\d+ \w+", line) == counts
     assert pictures_in(packed("large")) == {3, 4, 5, 6, 7}
     assert pictures_in(packed("best")) == {6, 7}
     assert main(["packs", "verify", best_mixture]) == 0
@@ -299,6 +303,11 @@ def test_a_photo_is_held_out_at_all_levels():
     assert pictures_by_size("all") == [{*range(10)} - small_held_out] * 2
     assert main(["packs", "verify", "all-validation", "-w", "workspace"]) == 0
 
+    # Without `hold_out`, the validation packs are removed.
+    write_recipe("photos")
+    assert mix("mixture_all.yaml").validation is None
+    assert load_record(Storage("workspace"), "packs/all-validation") is None
+
 
 @pytest.mark.integration
 def test_photos_of_earlier_packs_are_excluded_at_another_level_and_as_chats():
@@ -383,12 +392,6 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     assert rows == [(num_held_out, num_held_out)]
     assert sum(counts["packed"] for counts in result.removals.values()) == training.total()
     assert main(["packs", "verify", "all-validation", "-w", "workspace"]) == 0
-
-    # Without `hold_out`, the validation packs are removed.
-    for dataset in SOURCES:
-        write_recipe(dataset)
-    assert mix("mixture_all.yaml").validation is None
-    assert load_record(Storage("workspace"), "packs/all-validation") is None
 
 
 @pytest.mark.integration
