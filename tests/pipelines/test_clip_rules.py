@@ -36,7 +36,9 @@ def test_the_largest_clean_copy_is_kept_even_after_clips_are_added(photos, curat
         # The test uses a fast method for the optical flow.
         fast_starter = starter.replace(" motion]", " {use: motion, flow: {method: dis}}]")
         Path("fast.yaml").write_text(fast_starter, encoding="utf-8")
-        recipe = nextscale.load_recipe("fast.yaml", {"frames.flow.method": "dis"})
+        # The frames are selected after the decisions, so two candidates of each clip suffice.
+        changes = {"frames.flow.method": "dis", "frames.every_s": 5}
+        recipe = nextscale.load_recipe("fast.yaml", changes)
         curate_here(recipe)
         query = (
             "SELECT parse_filename(uri, true), reason FROM decisions JOIN samples USING (sample_id)"

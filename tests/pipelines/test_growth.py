@@ -1,6 +1,7 @@
 """A dataset that grows only computes the rows that have changed, and equals a fresh one."""
 
 import json
+import re
 import shutil
 import tarfile
 from pathlib import Path
@@ -24,6 +25,8 @@ from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.status import status
 
 WORDS = "These words describe a harbour in the early morning, before the first boats leave."
+
+pytestmark = pytest.mark.usefixtures("shortcuts")
 
 
 @pytest.fixture
@@ -103,13 +106,10 @@ def test_the_status_of_a_source_gives_its_files_now_and_before(tmp_path, update)
 def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fresh, capsys):
     """`run(keep, names)` curates the sources "a" or "ba", and counts computed rows per phase."""
     length = "num_chars" if media in ("text", "web") else "width"
-    sections = {
-        "image": {"scores": [{"name": "heuristics", "operators": ["clarity"]}]},
-        "video": {
-            "scores": [{"name": "heuristics", "operators": ["clarity"]}],
-            "frames": {"flow": {"method": "dis"}},
-        },
-    }
+    small = {"documents": {"level": 64}}
+    scored = small | {"scores": [{"name": "heuristics", "operators": ["clarity"]}]}
+    frames = {"flow": {"method": "dis", "short_side": 128}}
+    sections = {"image": scored, "video": scored | {"frames": frames}, "web": small}
     captioned = {"image": ["captions"], "video": ["frames", "captions"]}.get(media, [])
 
     def recipe(workspace, keep=250, names="ba"):
@@ -146,7 +146,7 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
         for file in (tmp_path / "a").glob(f"{number}.*"):
             file.unlink()
     assert run(270, "ba") == {}, "ten deleted files"
-    assert "10 files fewer than before" in capsys.readouterr().err
+    assert "10 files fewer" in capsys.readouterr().err
     # The two samples of size 260 now pass, and they already have scores.
     assert run(250, "ba") == each(2, "scores"), "a looser rule"
     assert equals_fresh(recipe, tmp_path / "workspace")
@@ -174,7 +174,8 @@ def test_a_changing_folder_of_images_computes_only_the_affected_rows(
             "sources": [{"name": "a", "kind": "folder", "path": str(root), "part_rows": 4}],
             "scores": [{"name": "heuristics", "operators": ["clarity"]}],
             "decide": {"rules": [{"name": "small", "keep": keep}]},
-            "tokenize": {},
+            "documents": {"level": 64},
+            "tokenize": {"operator": {"level": 64}},
         }
         return build_recipe(sections | changes)
 
@@ -231,7 +232,7 @@ def test_new_and_rewritten_tars_compute_only_their_new_images(
         source = {"name": "a", "kind": "webdataset", "path": str(root)}
         scores = [{"name": "heuristics", "operators": ["clarity"]}]
         tree = {"dataset": "photos", "workspace": str(workspace_path), "sources": [source]}
-        return build_recipe(tree | {"scores": scores})
+        return build_recipe(tree | {"scores": scores, "documents": {"level": 64}})
 
     def each(count):
         return dict.fromkeys(("scores", "captions", "documents"), count)
@@ -311,7 +312,7 @@ def test_compacting_merges_small_parts_and_keeps_their_rows(
         assert "nextscale workspace compact" not in capsys.readouterr().err
         (root / f"{number}.jsonl").write_text(json.dumps({"text": f"{WORDS} {number}"}))
         update(build_recipe(tree))
-    assert "has 5 small parts" in capsys.readouterr().err
+    assert re.search(r" 5 small .*nextscale workspace compact", capsys.readouterr().err)
 
     # Follow the advice of the warning.
     storage = Storage(str(workspace))

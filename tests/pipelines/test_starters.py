@@ -185,7 +185,8 @@ def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
     for name, span in zip(["ab_0", "ab_1"], spans, strict=True) if is_cut else [("ab", (0, 18))]:
         write_pan(name, photo, *span, bar=48)
     changes = {"clips.shots": shots, "scores": [{"name": "s", "operators": ["clarity"]}]}
-    changes |= {"duplicates": None, "decide.rules": [], "frames.flow.method": "dis"}
+    changes |= {"duplicates": None, "decide.rules": []}
+    changes |= {"frames.flow.method": "dis", "frames.every_s": 1}
     recipe, _, documents = curate_starter("videos", changes)
     frames = [images_of(segments) for segments in documents]
     # The corner of a frame shows its time in the whole video. Each document starts with its span.
