@@ -17,7 +17,7 @@ import textwrap
 import time
 import warnings
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -155,6 +155,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     _current_fixtures[:] = getattr(item, "fixturenames", ())
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Function, nextitem: pytest.Function | None) -> None:
+    """End Ray after its last test, because an idle session takes a tenth of a core.
+
+    Only with xdist do the tests of Ray follow each other (see `tiers.group_of`).
+    """
+    if "PYTEST_XDIST_WORKER" not in os.environ or nextitem is None:
+        return
+    if "ray_session" in item.fixturenames and "ray_session" not in nextitem.fixturenames:
+        [fixture] = item._fixtureinfo.name2fixturedefs["ray_session"]
+        fixture.finish(item._request)
+
+
 def pytest_sessionstart() -> None:
     """Pause the garbage collector, which would scan all modules repeatedly while they load."""
     gc.disable()
@@ -165,6 +178,17 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, object, object]:
+    """Also hide a large library that a test has imported from the garbage collector."""
+    num_modules = len(sys.modules)
+    result = yield
+    if len(sys.modules) - num_modules > 100:
+        gc.collect()
+        gc.freeze()
+    return result
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -231,8 +255,8 @@ def in_stages(monkeypatch: pytest.MonkeyPatch) -> None:
 def ray_session(s3_server: str) -> Iterator[None]:
     """One Ray session for all tests, with 4 CPUs and 2 GPUs that do not exist.
 
-    It starts after the S3 server, because its workers keep the variables of that moment. It stays
-    open, but tests without this fixture do not see it, and compute in their own process.
+    It starts after the S3 server, because its workers keep the variables of that moment. While
+    it is open, tests without this fixture do not see it, and compute in their own process.
     """
     from nextscale.infra import cluster
     from nextscale.infra.global_settings import STORE_WAIT
