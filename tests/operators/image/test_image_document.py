@@ -13,6 +13,7 @@ from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS, ROWS, nearest_row
 from nextscale.operators.image.image_document import ImageText
+from nextscale.operators.image.transform import Transform
 from tests.operators.image.image_batches import document_batch
 from tests.sample_images import encode_png
 
@@ -199,6 +200,19 @@ def test_cropping_to_the_nearest_schedule_removes_at_most_7_4_percent():
         schedule_ratios = np.array([height / width for height, width in sizes])
         cropped = 1 - np.minimum(ratios / schedule_ratios, schedule_ratios / ratios)
         assert f"{100 * cropped.max():.1f}" == "7.4"  # as the comment at `MAX_CROPPED` states
+
+
+def brighten(image, factor=1, offset=0):
+    return image * factor + offset
+
+
+def test_all_transforms_change_the_image_in_their_order():
+    add = Transform(f"{__name__}:brighten", options={"offset": 10})
+    double = Transform(f"{__name__}:brighten", options={"factor": 2})
+    [row] = ImageText(transforms=(add, double))(document_batch([flat(256)])).to_pylist()
+    _, image = row["segments"]
+    pixels = np.asarray(Image.open(io.BytesIO(image["image"])))
+    assert pixels.mean() == pytest.approx((90 + 10) * 2, abs=1)
 
 
 def test_damaged_and_failed_rows_are_kept_with_their_error():

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, ClassVar
+from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from nextscale.infra.schema import ERROR, REJECTIONS, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.moves import add_moves
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import part_tasks
@@ -77,9 +79,10 @@ class Read(Operator):
 
     reads: ClassVar[tuple[str, ...]] = ("id", "bytes")
     writes: ClassVar[pa.Schema] = pa.schema([SCHEMA.field("v")])
-    not_in_output: ClassVar[tuple[str, ...]] = ("seen", "broken")
+    not_in_output: ClassVar[tuple[str, ...]] = ("seen", "broken", "error_type")
     seen: list[str] = field(default_factory=list)
     broken: tuple[str, ...] = ()
+    error_type: str = "lost"
 
     def __deepcopy__(self, _: Any) -> "Read":
         return self  # The test must see what the worker has computed.
@@ -90,7 +93,7 @@ class Read(Operator):
         self.seen.extend(ids)
         for i, name in enumerate(ids):
             if errors[i] is None and name in self.broken:
-                errors[i] = {"stage": "read", "type": "lost", "message": "m"}
+                errors[i] = {"stage": "read", "type": self.error_type, "message": "m"}
         values = [
             None if error else data.decode()
             for data, error in zip(batch["bytes"].to_pylist(), errors, strict=True)
@@ -197,6 +200,26 @@ def test_failed_rows_are_computed_again_only_by_a_retry(update: Any, tmp_path: P
     assert retried.version != record.version
 
 
+def test_a_retry_does_not_resume_an_interrupted_retry_of_another_error_type(
+    update: Any, tmp_path: Path
+) -> None:
+    storage = Storage(str(tmp_path))
+    # In the same part, row 0 fails with the type "lost", and row 2 with "timeout".
+    update(storage, {"0": File(1, "a")}, broken=["0"])
+    files = {"0": File(1, "a"), "2": File(1, "b")}
+    operator = Read(broken=("2",), error_type="timeout")
+    materialize(storage, Phase("t", "id", SCHEMA, Files(files), 2, (operator,), Pool(), ()))
+
+    # The first retry stops after it has written its part.
+    interruption = patch.object(records, "save_record", side_effect=KeyboardInterrupt)
+    with interruption, pytest.raises(KeyboardInterrupt):
+        update(storage, files, Retry(type="lost"))
+
+    record, computed = update(storage, files, Retry(type="timeout"))
+    assert computed == ["2"]
+    assert rows_of(storage, record) == {"0": (None, "lost"), "2": ("b", None)}
+
+
 def test_only_rows_that_have_failed_in_this_phase_count_as_retried(
     update: Any, tmp_path: Path
 ) -> None:
@@ -289,6 +312,53 @@ def test_an_outdated_part_keeps_its_file_unless_its_rows_change(tmp_path: Path) 
     assert new_record.parts[0].fingerprint != old_record.parts[0].fingerprint
     assert new_record.path(0) == old_record.path(0)
     assert new_record.path(1) != old_record.path(1)
+
+
+@dataclass(frozen=True)
+class SourceParts(Slices):
+    """Each string of ids is a whole source part, so only the log of moves leads to a moved row."""
+
+    def part(self, number: int) -> InputPart:
+        return InputPart(f"s/{number}", self.slices)
+
+
+def test_a_row_is_reused_after_several_moves_that_its_table_has_missed(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    files = {name: File(1, f"content {name}") for name in "0123"}
+
+    def compute_rows(samples: TableRecord, *parts: str) -> list[str]:
+        operator = Read()
+        rows = SourceParts(files, parts)
+        materialize(storage, Phase("t", "id", SCHEMA, rows, 3, (operator,), Pool(), (samples,)))
+        return sorted(operator.seen)
+
+    samples = TableRecord("samples/s", "fingerprint", "spec", "id", ())
+    assert compute_rows(samples, "01", "2", "3") == ["0", "1", "2", "3"]
+
+    # Row 0 moves to part 1, and then to part 2. A move is (new part, old part).
+    for move in (("s/1", "s/0"), ("s/2", "s/1")):
+        samples = add_moves(samples, samples, [move])
+    assert compute_rows(samples, "1", "2", "03") == []
+
+
+@dataclass(frozen=True)
+class CompactedParts(Slices):
+    """The source parts after `workspace compact`, whose origins name a new layout."""
+
+    def part(self, number: int) -> InputPart:
+        return InputPart(f"s/c1-{number}", self.slices)
+
+
+def test_the_rows_of_all_old_parts_are_reused_after_a_compaction(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    files = {name: File(1, f"content {name}") for name in "012"}
+    small_parts = SourceParts(files, ("0", "1", "2"))
+    materialize(storage, Phase("t", "id", SCHEMA, small_parts, 3, (Read(),), Pool(), ()))
+
+    operator = Read()
+    merged_part = CompactedParts(files, ("012",))
+    record = materialize(storage, Phase("t", "id", SCHEMA, merged_part, 1, (operator,), Pool(), ()))
+    assert (record.num_rows, operator.seen) == (3, [])
 
 
 def test_a_retry_skips_rejected_rows(tmp_path: Path) -> None:

@@ -26,7 +26,11 @@ from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.pipelines.stages.pack import packed_versions
 from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.stages.pack.held_out import held_out_table
-from nextscale.pipelines.stages.pack.purge_packs import pack_folders, purge_packs
+from nextscale.pipelines.stages.pack.purge_packs import (
+    expect_documents_again,
+    pack_folders,
+    purge_packs,
+)
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from tests.pipelines.projects import stored_pack_table
@@ -159,6 +163,15 @@ def test_a_purged_document_is_packed_again_if_its_block_still_has_it(storage, pa
     pack("abc", "de")
     purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
     assert pack("abc", "de", "f") == "abcdef"
+
+
+def test_rebuilt_packs_contain_a_document_that_returns_unchanged_after_a_takedown(storage, pack):
+    """Each argument of `pack` is a block, and each letter is a document."""
+    pack("abc", "de", append=False)
+    expect_documents_again(storage, TABLE)
+    purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
+    assert packed_letters(storage) == "bcde"
+    assert pack("abc", "de", append=False) == "abcde"
 
 
 def repeat_numbers(storage, doc_id):
