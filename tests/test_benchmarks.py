@@ -29,8 +29,11 @@ from tests.processes import run_code
 ROOT = Path(__file__).parents[1]
 NUMBER = r"\d[\d,.]*"
 # The current folder has a copy of the benchmarks, because some write next to their code.
+# As in conftest.py, the load of the machine must not decide whether Ray starts.
 RUN_BENCHMARK = """
-import runpy
+import math, runpy
+from nextscale.pipelines.engine import session
+session.MIN_SECONDS = math.inf
 sys.path.insert(0, os.getcwd())
 runpy.run_module("benchmarks." + sys.argv.pop(1), run_name="__main__", alter_sys=True)
 """
