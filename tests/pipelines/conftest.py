@@ -44,7 +44,7 @@ from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
-from tests.pipelines.shortcuts import take_shortcuts
+from tests.pipelines.skipped_summaries import skip_summaries
 
 HEURISTICS = default_scores()[0]
 EVIL = "<script>document.title = 'owned'</script>\"'><img src=x onerror=alert(1)>\n"
@@ -73,9 +73,9 @@ def this_process() -> Iterator[None]:
 
 
 @pytest.fixture
-def shortcuts() -> Iterator[None]:
+def without_summaries() -> Iterator[None]:
     """Runs of this process skip work that cannot change a table, such as their summary."""
-    with take_shortcuts():
+    with skip_summaries():
         yield
 
 

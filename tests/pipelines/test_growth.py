@@ -26,7 +26,7 @@ from nextscale.pipelines.tools.workspace.status import status
 
 WORDS = "These words describe a harbour in the early morning, before the first boats leave."
 
-pytestmark = pytest.mark.usefixtures("shortcuts")
+pytestmark = pytest.mark.usefixtures("without_summaries")
 
 
 @pytest.fixture

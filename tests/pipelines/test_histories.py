@@ -27,7 +27,7 @@ from nextscale.pipelines.tools.workspace.forget.proof import find_remains
 from nextscale.pipelines.tools.workspace.forget.removal import PENDING, load_pending, select_samples
 from tests.outcomes import check_outcomes
 from tests.pipelines.projects import stored_pack_table
-from tests.pipelines.shortcuts import take_shortcuts
+from tests.pipelines.skipped_summaries import skip_summaries
 
 STEPS = int(os.environ.get("NEXTSCALE_HISTORY_STEPS", "20"))
 SEEDS = range(1, 1 + int(os.environ.get("NEXTSCALE_HISTORIES", "1")))
@@ -219,7 +219,7 @@ def parts_of(storage):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 @pytest.mark.promise
 def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes):
     history = History(tmp_path / "texts", seed)
@@ -360,6 +360,6 @@ def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, ch
             ).fetchall():
                 con.execute(f'SELECT * FROM "{view}"').fetchall()
         check_outcomes(resumed)
-        with take_shortcuts():
+        with skip_summaries():
             run(make_recipe(folder), *arguments)
         assert parts_of(resumed) == expected

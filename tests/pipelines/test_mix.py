@@ -48,7 +48,7 @@ from tests.pipelines.mixture_datasets import (
     write_texts,
 )
 
-pytestmark = pytest.mark.usefixtures("in_stages", "shortcuts", "folder")
+pytestmark = pytest.mark.usefixtures("in_stages", "without_summaries", "folder")
 
 NUM_PICTURES = 120
 

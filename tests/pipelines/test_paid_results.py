@@ -33,7 +33,7 @@ from tests.upgrades.write_workspace import write_clip
 
 RUBRIC = "quality (1 to 5): Is the image sharp?"
 
-pytestmark = pytest.mark.usefixtures("shortcuts")
+pytestmark = pytest.mark.usefixtures("without_summaries")
 
 
 @pytest.fixture(autouse=True)

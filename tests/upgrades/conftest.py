@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.pipelines.shortcuts import take_shortcuts
+from tests.pipelines.skipped_summaries import skip_summaries
 from tests.upgrades.earlier_workspace import unpack
 from tests.upgrades.stand_in import StandIn
 
@@ -15,9 +15,9 @@ def server(monkeypatch):
 
 
 @pytest.fixture
-def shortcuts():
+def without_summaries():
     """Runs skip work that cannot change a table, such as their summary."""
-    with take_shortcuts():
+    with skip_summaries():
         yield
 
 

@@ -68,7 +68,7 @@ def test_the_takedown_holds_when_its_tar_is_read_again(server):
     assert f"Alt text {earlier.FORGOTTEN}" not in captions
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_labels_and_overrides_apply_to_new_decisions(server):
     rule = {"name": "good", "keep": "quality = 4"}  # Only the earlier judge gives this score.
     command("curate", "photos.yaml", f"decide.rules={json.dumps([rule])}")
@@ -117,7 +117,7 @@ def copy_recipe(dataset):
 
 
 @pytest.mark.parametrize("dataset", earlier.FINISHED)
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_earlier_results_serve_samples_with_new_names(dataset, server):
     output = command("curate", copy_recipe(dataset))
     assert output.count("upgrading") == 1
@@ -127,7 +127,7 @@ def test_earlier_results_serve_samples_with_new_names(dataset, server):
     assert "upgrading" not in command("curate", "copy.yaml")
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_higher_limit_keeps_the_earlier_answers_and_another_prompt_is_counted(
     server, monkeypatch
 ):
@@ -146,7 +146,7 @@ def test_a_takedown_reaches_the_earlier_answers(facts):
     assert not any(text.endswith(f"pattern {earlier.LABELLED}.") for text in texts)
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_takedown_reaches_an_earlier_answer_that_a_moved_image_uses(facts):
     number = next(
         number for _, number in facts["answered"] if number in earlier.PATTERNS["estimated"]
@@ -157,7 +157,7 @@ def test_a_takedown_reaches_an_earlier_answer_that_a_moved_image_uses(facts):
     assert not any(row["text"].endswith(f"pattern {number}.") for row in read_answers("workspace"))
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_generated_images_are_upgraded_after_a_takedown(server):
     path = Path("workspace/samples/painted/_table.json")
     # A takedown has marked a table of samples as outdated in this way.
@@ -166,7 +166,7 @@ def test_generated_images_are_upgraded_after_a_takedown(server):
     assert server.answered == []
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_an_upgraded_workspace_draws_caption_styles_by_id_as_before():
     styles = [{"name": name, "prompt": f"Describe it in a {name} way."} for name in ("new", "old")]
     command("curate", "stopped.yaml", f"captions.operator.styles={json.dumps(styles)}")

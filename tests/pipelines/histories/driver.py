@@ -36,7 +36,7 @@ from tests.pipelines.histories import media, scanner
 from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, Settings, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
 from tests.pipelines.histories.questions import CLIP_MODEL, CLIP_PROMPT
-from tests.pipelines.shortcuts import take_shortcuts
+from tests.pipelines.skipped_summaries import skip_summaries
 
 DATASET = "main"
 COPY = "copy"  # This dataset has the recipe of the main one, with another rule.
@@ -88,7 +88,7 @@ def small_limits() -> Iterator[None]:
         (databases, "machine_limits", lambda: ("1GB", 1)),
         (os, "fsync", lambda descriptor: None),
     )
-    with take_shortcuts(), ExitStack() as stack:
+    with skip_summaries(), ExitStack() as stack:
         for owner, name, value in changes:
             stack.enter_context(patch.object(owner, name, value))
         yield

@@ -60,7 +60,7 @@ def calibrations():
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_growth_and_removals_do_not_change_the_calibration(encoded, capsys):
     recipe = data.write_recipe("photos", tokenizer=TOKENIZER)
     assert [main(["status", recipe]), main(["pack", recipe])] == [0, 0]
@@ -159,7 +159,7 @@ def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("only_low_levels", "shortcuts")
+@pytest.mark.usefixtures("only_low_levels", "without_summaries")
 def test_a_mixture_of_all_media_has_one_calibration():
     # Each number is the seed of a different image. The photos have the numbers 0 to 19.
     data.write_edits([(30, 31), (32, 33, 34)])
@@ -199,7 +199,7 @@ def brightness(images, prompts):
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("only_low_levels", "shortcuts")
+@pytest.mark.usefixtures("only_low_levels", "without_summaries")
 def test_a_model_needs_only_its_folder_and_the_autoencoder():
     train = TRAIN | {"prompts": ["Photo"]}
     recipe = nextscale.load_recipe(data.write_recipe("photos", tokenizer=TOKENIZER, train=train))

@@ -96,14 +96,14 @@ def test_displaced_documents_stay_until_they_are_removed(displaced) -> None:
     assert "| topic 1 | 20.0% | 20.0% |" in Path(PACKS, "README.md").read_text()
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_displaced_document_that_returns_is_not_packed_twice(displaced) -> None:
     add_images("2", dict.fromkeys(("food", "cars", "maps", "ships"), 50))
     assert "displaced" not in command("pack", "pool.yaml")
     assert packed_ids() == current_ids()
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_rules_new_settings_and_takedowns_reach_displaced_documents(displaced) -> None:
     sample = select("SELECT sample_id FROM results WHERE reason = 'balance:people'")[0]
     write_recipe(rules=[{"name": "one", "keep": f"sample_id <> '{sample}'"}])
@@ -118,7 +118,7 @@ def test_rules_new_settings_and_takedowns_reach_displaced_documents(displaced) -
     assert "| topic 1 | 20.0% | **59.6%** |" in Path(PACKS, "README.md").read_text()
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_fewer_repeats_after_growth_do_not_stop_pack() -> None:
     add_images("0", {"people": 2, "food": 2})
     target = {"target": {"people": 0.5, "food": 0.5}, "max_repeats": 4}
@@ -148,7 +148,7 @@ def test_a_topic_without_usable_images_is_still_resampled() -> None:
     assert "names the topic" not in printed
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
     add_images("0", {"people": 8, "Zelda": 1})
     command("pack", write_recipe(rules=[{"name": "all", "keep": "true"}]), "pack.repeats=2")
@@ -161,7 +161,7 @@ def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
         assert "Zelda" not in json.loads(path.read_text())["metadata"].get("topic_rows", {})
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_mixture_at_another_level_shares_the_recipes_selection() -> None:
     add_images("0", {"people": 6, "food": 2, "cars": 2}, side=128)
     add_images("small", {"food": 4, "cars": 4})

@@ -20,7 +20,7 @@ from tests.pipelines.projects import (
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     sections = {"duplicates": {}, "decide": {"rules": [COPY_RULE]}, "hold_out": 0.3}
@@ -52,7 +52,7 @@ def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
     assert select(f"SELECT caption {held_out_sql} AND mixture = 'm'") == validation
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_dataset_keeps_its_split_if_another_recipe_adds_to_its_source(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

@@ -26,7 +26,7 @@ from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline import text
 from tests.pipelines.projects import command, save_image, save_recipe, save_rows
 
-pytestmark = pytest.mark.usefixtures("shortcuts")
+pytestmark = pytest.mark.usefixtures("without_summaries")
 FIRST = [{"packs": "first"}]
 
 

@@ -121,7 +121,7 @@ def test_a_takedown_keeps_the_replaced_shards_of_other_packs(storage, pack):
     assert read_ids(listed) == "ab"
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_stricter_rule_keeps_listed_shards_until_a_takedown(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for seed in range(4):

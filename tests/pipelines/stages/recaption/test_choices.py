@@ -26,7 +26,7 @@ TAGS, SHORT, LONG = CAPTIONS = (
     "A tabby cat sleeps.",
     "A tabby cat with green eyes lies on a red sofa and looks past the camera.",
 )
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_summaries")]
 
 
 @pytest.fixture(autouse=True)

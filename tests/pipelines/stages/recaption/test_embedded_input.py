@@ -13,7 +13,7 @@ from tests.operators.conftest import model, save_clip
 
 __all__ = ["model", "save_clip"]  # These are fixtures.
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("keep_models", "shortcuts")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("keep_models", "without_summaries")]
 NAMES = ("astronaut.png", "chelsea.png", "coffee.png")  # Only the cat is less than 500 wide.
 
 

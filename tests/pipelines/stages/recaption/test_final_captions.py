@@ -22,7 +22,7 @@ from tests.pipelines.projects import (
 )
 from tests.pipelines.stages.recaption.example_captions import JUDGE
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_summaries")]
 RIGHT = "A pattern of smooth colours."
 WRONG = "Buy cheap watches in our shop."
 ZOOM = "Zoom in on the woman."

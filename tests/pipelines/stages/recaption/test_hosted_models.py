@@ -16,7 +16,7 @@ from tests.answers import write_tar
 from tests.chat_server import answer_trial, chat_server, completion
 from tests.pipelines.projects import command, save_recipe, select
 
-pytestmark = pytest.mark.usefixtures("shortcuts")
+pytestmark = pytest.mark.usefixtures("without_summaries")
 TEXT = "Soft patches of colour fill a square."
 RULES = [{"name": "bad_caption", "keep": "len(checks) = 0"}]
 

@@ -189,7 +189,7 @@ def test_a_listed_image_is_never_stored_or_shown(layout, has_urls, server, photo
 @pytest.mark.nightly
 @LAYOUTS
 @PLACES
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photos, tmp_path):
     tree = source_of(tmp_path, layout, photos, server.url if has_urls else None)
     # At first, there is no list, or a list with a hash that matches no file.
@@ -214,7 +214,7 @@ def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photo
 
 
 @pytest.mark.integration
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -> None:
     tree = source_of(tmp_path, "image", photos, None) | {"tokenize": {}, "pack": {}}
     tree["sources"] = [{"name": "mine", "kind": "folder", "path": str(tmp_path / "source")}]
@@ -275,7 +275,7 @@ def test_listed_domains_and_urls_are_not_requested(layout, server: Server, tmp_p
 
 
 @pytest.mark.parametrize("kind", ["urls", "md5"])
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_listed_downloads_of_failed_samples_are_also_removed(
     kind, server: Server, photos, tmp_path
 ) -> None:

@@ -115,7 +115,7 @@ def test_a_malformed_line_stops_the_run_before_any_work(line):
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, caplog):
     sources = [{"name": name, "kind": "folder", "path": "data"} for name in "st"]
     id_ = sample_id("t", "a.png")
@@ -133,7 +133,7 @@ def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, cap
 
 
 @pytest.mark.integration
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     rule = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
     dataset = open_images("abc", duplicates={"prefer": ["width"]}, decide={"rules": [rule]})
@@ -159,7 +159,7 @@ def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     assert curate(dataset) == {"a": DROPPED, "b": KEPT, "c": KEPT}
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
     generated_caption = "A pattern of coloured spots fills the image."
     with chat_server(lambda body: (200, completion(generated_caption))) as url:
@@ -273,7 +273,7 @@ def test_doubtful_decisions_are_those_that_a_small_change_would_reverse():
     assert [tile.preview.key[0] for tile in tiles] == list("abcdef")
 
 
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_each_run_names_the_overrides_that_have_lost_their_sample(capsys):
     def warnings_of_run():
         capsys.readouterr()

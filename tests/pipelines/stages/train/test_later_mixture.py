@@ -11,7 +11,7 @@ from nextscale.infra.training.log import read_log
 from tests.pipelines.projects import TINY_MODEL, command, save_recipe, save_rows, select
 from tests.pipelines.saved_projects import build_project, restore_project
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_summaries")]
 NUM_TEXTS = 24
 DOCUMENTS = "SELECT step, doc_id FROM training_documents WHERE training_run = '{}'"
 

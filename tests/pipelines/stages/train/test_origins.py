@@ -11,7 +11,7 @@ import nextscale
 from nextscale.infra.training.log import read_log
 from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, save_rows, select
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shortcuts")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_summaries")]
 SETTINGS = {"epochs": 100, "zero_stage": 0, "num_threads": 1, "model": TINY_MODEL}
 
 

@@ -324,7 +324,7 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
-@pytest.mark.usefixtures("shortcuts")
+@pytest.mark.usefixtures("without_summaries")
 def test_explain_and_forget_name_the_steps_and_checkpoints(tmp_path, photos, capsys):
     (tmp_path / "images").mkdir()
     # The pattern matches JPG and PNG files. Each of the two steps will train on one photo.

@@ -97,7 +97,7 @@ def test_the_report_warns_about_what_the_rules_remove():
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("curated_shapes", "shortcuts")
+@pytest.mark.usefixtures("curated_shapes", "without_summaries")
 def test_a_learned_score_follows_its_labels_and_forgets_a_sample(caplog):
     caplog.set_level(logging.INFO, "nextscale")
     add_shapes(range(50, 120))

@@ -12,7 +12,7 @@ from nextscale.tokenize_offline import checkpoint, text
 
 
 @contextmanager
-def take_shortcuts() -> Iterator[None]:
+def skip_summaries() -> Iterator[None]:
     """Skip the comments in ``catalog.sql`` and the summary of a run, and cache three functions."""
     with (
         patch.object(catalog_file, "_hash_columns", lambda *_: ""),
