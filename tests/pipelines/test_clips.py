@@ -1,24 +1,20 @@
 """Clips from files to documents: each ends once, and nothing is computed twice."""
 
 import json
-from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
 import pytest
-from PIL import Image
 
-from nextscale.examples.demo.clips import FPS, encode_clip
+from nextscale.examples.demo.clips import FPS
 from nextscale.examples.demo.folders import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.video.process import worker_process
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, outdated_tables
-from nextscale.pipelines.tools.reports import contact_sheets, filmstrip, report
 from tests.pipelines.as_large import check_as_large
 
 NAMES = (
@@ -121,43 +117,10 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
     assert classes["four_pictures.mp4"].count("cut") == 3
 
 
-def write_small_clips(folder: Path) -> None:
-    """Write two clips with cuts, a still one, one that is too short, and a damaged one."""
-
-    def draw(number: float) -> Image.Image:
-        cells = np.random.default_rng(int(number)).integers(0, 256, (12, 12, 3), np.uint8)
-        return Image.fromarray(cells).resize((96, 96), Image.Resampling.NEAREST)
-
-    files = {
-        "cuts": encode_clip(draw, 3),
-        "other_cuts": encode_clip(lambda time_s: draw(10 + time_s), 2),
-        "still": encode_clip(lambda _: draw(20), 2),
-        "short": encode_clip(lambda _: draw(30), 1),
-    }
-    files["damaged"] = files["cuts"][: len(files["cuts"]) // 3]
-    folder.mkdir()
-    for name, data in files.items():
-        (folder / f"{name}.mp4").write_bytes(data)
-        metadata = {"caption": f"about {name}", "motion_score": 7.5}
-        (folder / f"{name}.json").write_text(json.dumps(metadata))
-
-
 @pytest.mark.nightly
-def test_reports_show_the_same_clips_when_they_read_a_subset(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Each report would start its own processes for decoding.
-    for module in (contact_sheets, filmstrip, report):
-        monkeypatch.setattr(module, "VideoProcess", lambda: nullcontext(worker_process()))
-    write_small_clips(tmp_path / "clips")
-    frames = {"flow": {"method": "dis", "short_side": 128}, "across_cuts": True}
-    changes = {"frames": frames, "documents": {"level": 64}}
-    recipe = make_recipe(tmp_path / "workspace", tmp_path / "clips", **changes)
-    documents = curate(recipe)
-    assert documents.num_rows - documents.num_failed == 2
-
+def test_reports_show_the_same_clips_when_they_read_a_subset(workspace: Path, clips: Path) -> None:
     # The helper forces reports to read a subset, and compares them with the exact reports.
-    check_as_large(recipe)
+    check_as_large(make_recipe(workspace, clips))
 
 
 def test_a_new_threshold_invalidates_only_decisions_and_later_tables(
