@@ -59,13 +59,45 @@ def sample_codes(model, prompt: Text, schedule, vocabulary, seed: int) -> np.nda
     return codes
 
 
-def draw_scenes(packs: nextscale.Packs, weights, scenes) -> list[np.ndarray]:
+def pack_shapes(folder: Path, vocabulary: str) -> str:
+    """Pack ``folder``/images with the default image tokenizer, and return the packs' folder."""
+    recipe = {
+        "dataset": "shapes",
+        "workspace": "workspace",
+        "sources": [{"name": "shapes", "kind": "folder", "path": "images"}],
+        # The default rules and duplicates suit photographs, and would reject most shapes.
+        "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
+        "duplicates": {"perceptual": None},
+        "captions": {"operator": {"engine": "given"}},
+        "documents": {"level": 64},
+        "tokenizer": "latent",
+        "tokenize": {"operator": {"level": 64, "vocabulary": vocabulary}},
+        "pack": {"packing": {"tokens_per_pack": 640}},
+    }
+    (folder / "shapes.yaml").write_text(json.dumps(recipe))
+    return nextscale.run(folder / "shapes.yaml", num_cpus=1).packs
+
+
+def save_vocabulary(folder: Path) -> str:
+    """Save a text tokenizer that has one id for each word of the scenes, and return its folder."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = sorted({word for scene in shapes.SCENES for word in scene.caption.split()})
+    ids = {word: number for number, word in enumerate([text.END_OF_TEXT, *words])}
+    tokenizer = Tokenizer(models.WordLevel(ids, unk_token=text.END_OF_TEXT))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    return str(folder)
+
+
+def draw_scenes(packs: nextscale.Packs, weights, scenes, vocabulary: str) -> list[np.ndarray]:
     """Return an image of each scene, from the example's model with these weights."""
     model = runpy.run_path(str(EXAMPLE))["Model"](packs, "sdpa").eval()
     model.load_state_dict(weights)
     network = Latent().load(torch.device("cpu"))
     schedule = Latent().schedules.nearest(1, 1, packs.metadata.level)
-    words = text.load("")
+    words = text.load(vocabulary)
     images = []
     for seed, scene in enumerate(scenes):
         prompt = Text(np.array(words.encode(scene.caption)))
@@ -105,30 +137,31 @@ def test_a_run_that_resumes_on_fewer_ranks_equals_a_plain_loop(tmp_path):
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(3 * 3600)
-def test_the_example_learns_the_shapes_from_the_default_tokenizers(tmp_path):
+@pytest.mark.usefixtures("sd_vae")
+def test_the_example_trains_on_packs_of_the_default_tokenizers(tmp_path):
+    shapes.write_shapes(tmp_path / "images", images_per_scene=1, scenes=shapes.SEEN[::5])
+    folder = pack_shapes(tmp_path, vocabulary="")
+    assert_same_packs(folder)
+
+    train(folder, tmp_path / "run", 1, "--steps=3")
+    weights = read_weights(tmp_path / "run", 3)
+    assert len(weights["lm_head.weight"]) > text.load("").size
+    assert all(tensor.isfinite().all() for tensor in weights.values())
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("sd_vae")
+def test_the_example_learns_the_shapes_from_the_default_image_tokenizer(tmp_path):
     shapes.write_shapes(tmp_path / "images", images_per_scene=16)
-    recipe = {
-        "dataset": "shapes",
-        "workspace": "workspace",
-        "sources": [{"name": "shapes", "kind": "folder", "path": "images"}],
-        # The default rules and duplicates suit photographs, and would reject most shapes.
-        "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
-        "duplicates": {"perceptual": None},
-        "captions": {"operator": {"engine": "given"}},
-        "documents": {"level": 64},
-        "tokenizer": "latent",
-        "tokenize": {"operator": {"level": 64}},
-        "pack": {"packing": {"tokens_per_pack": 640}},
-    }
-    (tmp_path / "shapes.yaml").write_text(json.dumps(recipe))
-    folder = nextscale.run(tmp_path / "shapes.yaml", num_cpus=1).packs
+    # With the default vocabulary, most of a step's time would go to 150,000 unused words.
+    vocabulary = save_vocabulary(tmp_path / "vocabulary")
+    folder = pack_shapes(tmp_path, vocabulary)
     assert_same_packs(folder)
 
     train(folder, tmp_path / "run", 1)
     scenes = shapes.SEEN * 2
     weights = read_weights(tmp_path / "run", 2000)
-    images = draw_scenes(nextscale.open_packs(folder), weights, scenes)
+    images = draw_scenes(nextscale.open_packs(folder), weights, scenes, vocabulary)
     is_right = shapes.check(images, [scene.caption for scene in scenes])["all_right"]
     print(f"{sum(is_right)} of {len(scenes)} images have the right colour, shape and position")
     assert np.mean(is_right) >= 0.8
