@@ -126,10 +126,12 @@ def border_scores(rgb: Pixels, small: Pixels | None = None) -> BorderScores:
 
 
 class Bars(NamedTuple):
-    """Symmetric padding around an image's content, independent of the image's resolution."""
+    """Padding around an image's content, in fractions of the image's height and width."""
 
-    rows: float = 0.0  # Fraction of the height that the top bar and the bottom bar each cover.
-    columns: float = 0.0  # Fraction of the width that the left bar and the right bar each cover.
+    top: float = 0.0
+    bottom: float = 0.0
+    left: float = 0.0
+    right: float = 0.0
 
     def side_for(self, short_side: int, height: int, width: int) -> int:
         """Return the short side at which to decode an image, so that cropping leaves enough pixels.
@@ -144,9 +146,11 @@ class Bars(NamedTuple):
 
     def box(self, height: int, width: int) -> tuple[int, int, int, int]:
         """Return top, left, height and width of the content of an image of this size."""
-        top = round(self.rows * height)
-        left = round(self.columns * width)
-        return top, left, max(height - 2 * top, 1), max(width - 2 * left, 1)
+        top = round(self.top * height)
+        left = round(self.left * width)
+        content_height = height - top - round(self.bottom * height)
+        content_width = width - left - round(self.right * width)
+        return top, left, max(content_height, 1), max(content_width, 1)
 
     def crop(self, rgb: Pixels) -> Pixels:
         """Return the image [h, w, 3] without its bars."""
@@ -155,16 +159,25 @@ class Bars(NamedTuple):
 
     def geometry(self, height: int, width: int) -> str | None:
         """Return the content's box as ImageMagick's WIDTHxHEIGHT+LEFT+TOP, or None without bars."""
-        top, left, height, width = self.box(height, width)
-        return f"{width}x{height}+{left}+{top}" if top or left else None
+        top, left, content_height, content_width = self.box(height, width)
+        if (content_height, content_width) == (height, width):
+            return None
+        return f"{content_width}x{content_height}+{left}+{top}"
 
     @classmethod
-    def parse(cls, geometry: str | None) -> "Bars":
-        """Return the bars around a content box WIDTHxHEIGHT+LEFT+TOP. None means no bars."""
+    def parse(cls, geometry: str | None, size: tuple[int, int] | None = None) -> "Bars":
+        """Return the bars around a content box WIDTHxHEIGHT+LEFT+TOP. None means no bars.
+
+        ``size`` is the (height, width) with the bars. Without it, opposite bars are equally wide,
+        as in all results of `find_bars`.
+        """
         if not geometry:
             return cls()
         width, height, left, top = [int(number) for number in re.split("[x+]", geometry)]
-        return cls(top / (height + 2 * top), left / (width + 2 * left))
+        full_height, full_width = size or (height + 2 * top, width + 2 * left)
+        bottom = full_height - top - height
+        right = full_width - left - width
+        return cls(top / full_height, bottom / full_height, left / full_width, right / full_width)
 
 
 def find_bars(rgb: Pixels) -> Bars | None:
@@ -197,7 +210,7 @@ def find_bars(rgb: Pixels) -> Bars | None:
 
     # Remove one more row, because downscaling blends it with the bar.
     fraction = (max(first_bar, second_bar) + 1) / length
-    bars = Bars(rows=fraction) if is_letterbox else Bars(columns=fraction)
+    bars = Bars(fraction, fraction) if is_letterbox else Bars(left=fraction, right=fraction)
 
     # Coloured bars, or a mostly plain area between them, suggest stripes instead of padding.
     content = bars.crop(reduced)

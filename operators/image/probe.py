@@ -106,7 +106,7 @@ class Probe(Operator):
         if self.crop_bars:
             bars = find_bars(rgb) or Bars()
         _, _, height, width = bars.box(decoded.height, decoded.width)
-        if bars.rows or bars.columns:
+        if any(bars):
             # The content must still have the wanted short side without the bars.
             side = bars.side_for(self.short_side, decoded.height, decoded.width)
             if decoded.unscaled is not None:

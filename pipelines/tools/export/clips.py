@@ -49,11 +49,12 @@ def _read_clip(location: dict[str, Any], probe: ClipProbe) -> tuple[bytes, int, 
     """
     process = worker_process()
     file = VideoFile.from_location(location)
-    file_duration_s = process.call(decode.probe, file, limit_s=probe.limit_s).duration_s
+    video = process.call(decode.probe, file, limit_s=probe.limit_s)
     # Both times are None if the file contains only the clip.
-    start_s, end_s = decode.span_in_file(file_duration_s, location["start_s"], location["end_s"])
+    start_s, end_s = decode.span_in_file(video.duration_s, location["start_s"], location["end_s"])
     clip_metadata, _ = process.call(open_clip, probe, location, limit_s=probe.limit_s)
-    crop = Bars.parse(clip_metadata["crop"]).crop if clip_metadata["crop"] else None
+    bars = Bars.parse(clip_metadata["crop"], (video.height, video.width))
+    crop = bars.crop if any(bars) else None
     limit_s = min(probe.limit_s * (1 + clip_metadata["duration_s"]), _MAX_LIMIT_S)
 
     # FFmpeg needs a real file to move the MP4 index. We own the file, as the child may be killed.

@@ -100,7 +100,7 @@ def _measure_sides(source: Source, samples: list[dict[str, Any]]) -> np.ndarray:
         if image["width"]:
             area = image["width"] * image["height"]
             bars = Bars.parse(image["crop"])
-            padded_area = round(area / (1 - 2 * bars.rows) / (1 - 2 * bars.columns))
+            padded_area = round(area / (1 - bars.top - bars.bottom) / (1 - bars.left - bars.right))
             sides[number] = math.sqrt(area), math.sqrt(padded_area)
     return sides
 
