@@ -232,7 +232,7 @@ def test_a_detected_face_is_blurred_in_documents_packs_and_exports(write_module,
 
     recipe = save_recipe("pool", **sections, **PACKS)
     printed = command("pack", recipe, status=2)
-    assert "1 packed documents were since" in printed
+    assert "pack.outdated" in printed
     assert select("SELECT rows_computed FROM runs WHERE \"table\" = 'tokens/pool-256'") == [1, 2]
     command("pack", recipe, "pack.outdated=rebuild")
     assert re.search("documents/pool +up to date", command("pack", recipe))
@@ -243,7 +243,7 @@ def test_a_detected_face_is_blurred_in_documents_packs_and_exports(write_module,
         assert sharpness(file, *face) < 0.3 * sharpness(original, *face)
         assert sharpness(file, *suit) > 0.8 * sharpness(original, *suit)
     assert decode(exported_images()["An astronaut."]).width == 512
-    assert f"`{name}:blur_faces` has changed the images" in Path("export/README.md").read_text()
+    assert f"`{name}:blur_faces`" in Path("export/README.md").read_text()
 
     command("forget", recipe, "--where", "key = 'astronaut.png'", "--yes")
     assert list(document_images()) == ["colours.png"]

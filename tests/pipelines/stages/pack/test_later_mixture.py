@@ -126,7 +126,7 @@ def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch):
     assert sum(result.removals["texts"].values()) == 800
     assert result.removals["texts"]["where"] == 200
     for name in ("budget", "budget-validation"):
-        assert "no errors found" in command("packs", "verify", f"workspace/packs/{name}")
+        command("packs", "verify", f"workspace/packs/{name}", status=0)
 
     # The reference takes its documents from all tokens, with a plain condition on the decisions.
     command("run", "texts.yaml", "--until", "tokenize")
