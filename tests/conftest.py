@@ -229,6 +229,15 @@ def photos(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.fixture
+def without_summaries() -> Iterator[None]:
+    """Runs of this process skip work that cannot change a table, such as their summary."""
+    from tests.pipelines.skipped_summaries import skip_summaries  # This imports the pipelines.
+
+    with skip_summaries():
+        yield
+
+
 @pytest.fixture(scope="session")
 def demo_clips() -> dict[str, DemoFile]:
     """The clips of the demo by name. Encoding them takes 7 s."""

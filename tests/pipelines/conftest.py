@@ -44,7 +44,6 @@ from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
-from tests.pipelines.skipped_summaries import skip_summaries
 
 HEURISTICS = default_scores()[0]
 EVIL = "<script>document.title = 'owned'</script>\"'><img src=x onerror=alert(1)>\n"
@@ -69,13 +68,6 @@ def stored_mixture(mixture: Mixture) -> PackTable:
 def this_process() -> Iterator[None]:
     """Computes in this process although the test has the Ray session."""
     with patch.object(session, "is_ray_open", return_value=False):
-        yield
-
-
-@pytest.fixture
-def without_summaries() -> Iterator[None]:
-    """Runs of this process skip work that cannot change a table, such as their summary."""
-    with skip_summaries():
         yield
 
 

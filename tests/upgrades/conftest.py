@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.pipelines.skipped_summaries import skip_summaries
 from tests.upgrades.earlier_workspace import unpack
 from tests.upgrades.stand_in import StandIn
 
@@ -12,13 +11,6 @@ def server(monkeypatch):
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     with StandIn().serving() as stand_in:
         yield stand_in
-
-
-@pytest.fixture
-def without_summaries():
-    """Runs skip work that cannot change a table, such as their summary."""
-    with skip_summaries():
-        yield
 
 
 @pytest.fixture
