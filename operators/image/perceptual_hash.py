@@ -3,7 +3,8 @@
 This is the DCT hash of C. Zauner, "Implementation and Benchmarking of Perceptual Image Hash
 Functions" (2010), as in the pHash library. The image is reduced to 32 x 32 grey pixels and
 transformed by a two-dimensional DCT-II. The 8 x 8 lowest frequencies, without the constant row and
-column, give one bit each: whether they are above their median.
+column, give one bit each: whether they are above their median. Half of the coefficients of a
+symmetric image are 0, and noise would decide their bits, so we then add a margin to the median.
 
 Memes with one template, dialog boxes and colour variants of a product often have equal hashes. A
 tiny thumbnail distinguishes them. Its thresholds were chosen on 60 photographs and their copies,
@@ -12,7 +13,6 @@ and on such templates.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import pairwise
 from typing import ClassVar
 
@@ -20,8 +20,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.image.arrays import thumbnail
-from nextscale.infra.image.pixels import Pixels, images_of, thumbnails_of
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.operator import Operator
@@ -32,6 +31,9 @@ _EDGE_FRACTION = 0.05  # Extra tolerance at edges, as a fraction of the local ra
 _MIN_BACKGROUND = 0.4  # Images share a background if this fraction of their pixels is equal.
 _FULL_RANGE = 128  # Differences count more in a thumbnail whose luma has a smaller range.
 _MAX_WEIGHT = 1.5
+_NOISE = 0.06  # Copies differ by less than this fraction of the coefficients' mean magnitude.
+_MIN_NOISE = 16.0  # All coefficients of stripes are noise. This is 1/16 of a grey level.
+_LUMA_WEIGHTS = np.array([0.299, 0.587, 0.114])  # These are the RGB weights of Rec. 601.
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
@@ -56,11 +58,12 @@ class PerceptualHash(Operator):
             "tiny_thumbnail", pa.binary(), "", "32 x 32 luma and 8 x 8 chroma; confirms duplicates"
         ),
     )
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        hashes = [None if rgb is None else perceptual_hash(rgb) for rgb in thumbnails_of(batch)]
-        tiny_thumbnails = [None if rgb is None else tiny_thumbnail(rgb) for rgb in images_of(batch)]
+        means = [None if rgb is None else _reduce(rgb) for rgb in images_of(batch)]
+        hashes = [None if small is None else _hash_means(small) for small in means]
+        tiny_thumbnails = [None if small is None else _encode_means(small) for small in means]
         batch = batch.append_column(self.writes.field("phash"), pa.array(hashes, pa.uint64()))
         return batch.append_column(
             self.writes.field("tiny_thumbnail"), pa.array(tiny_thumbnails, pa.binary())
@@ -69,8 +72,17 @@ class PerceptualHash(Operator):
 
 def tiny_thumbnail(rgb: Pixels) -> bytes:
     """Return the luma [32, 32] and then the chroma [8, 8, 2] of an image [h, w, 3], as uint8."""
-    # Sampling instead of exact means would lose 5% of the resized copies.
+    return _encode_means(_reduce(rgb))
+
+
+def _reduce(rgb: Pixels) -> NDArray[np.float32]:
+    """Return the exact means [32, 32, 3] of equal regions of an image [h, w, 3]."""
+    # Sampling would lose 5% of the resized copies, and dropping an odd row would break a symmetry.
     small = cv2.resize(_average_rows(rgb), (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
+    return np.asarray(small, np.float32)
+
+
+def _encode_means(small: NDArray[np.float32]) -> bytes:
     planes = cv2.cvtColor(cv2.convertScaleAbs(small), cv2.COLOR_RGB2YCrCb)
     chroma = cv2.resize(planes[..., 1:], (_SIDE // 4, _SIDE // 4), interpolation=cv2.INTER_AREA)
     return bytes(planes[..., 0].tobytes() + chroma.tobytes())
@@ -137,23 +149,18 @@ def perceptual_hash(rgb: Pixels) -> int:
     Each of 8 x 8 low frequencies gives one bit: whether its coefficient is above their median. The
     bits are in row-major order, and the highest bit is the lowest frequency.
     """
-    # `thumbnail` drops an odd row when it halves an image, which is invisible at 32 x 32 pixels.
-    grey = np.asarray(cv2.cvtColor(thumbnail(rgb), cv2.COLOR_RGB2GRAY), np.uint8)
-    grey = thumbnail(grey, 4 * _SIDE - 1)
-    height, width = grey.shape
-    coefficients = _basis(height) @ grey @ _basis(width).T
+    return _hash_means(_reduce(rgb))
 
-    # With rounding, an image of one colour has exactly 0 instead of noise, and the bits do not
-    # depend on how a processor rounds sums.
+
+def _hash_means(small: NDArray[np.float32]) -> int:
+    coefficients = _BASIS @ (small @ _LUMA_WEIGHTS) @ _BASIS.T
+
+    # With rounding, the bits do not depend on how a processor rounds sums.
     coefficients = np.round(coefficients, 3)
     ordered = np.sort(coefficients, axis=None)
     median = (ordered[31] + ordered[32]) / 2  # np.median takes ten times as long.
-    bits = coefficients > median
+    # The margin only applies as far as the middle fourth of the coefficients is closer together.
+    noise = max(_NOISE * np.abs(ordered).mean(), _MIN_NOISE)
+    margin = max(noise - (ordered[39] - ordered[24]), 0)
+    bits = coefficients > median + margin
     return int.from_bytes(np.packbits(bits).tobytes(), "big")
-
-
-@lru_cache(1024)
-def _basis(length: int) -> NDArray[np.float64]:
-    """Return the matrix [8, length] that reduces pixels to 32 by area and applies the DCT."""
-    reduction = cv2.resize(np.eye(length), (length, _SIDE), interpolation=cv2.INTER_AREA)
-    return np.asarray(_BASIS @ reduction, np.float64)

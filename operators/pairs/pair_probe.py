@@ -41,7 +41,7 @@ class PairProbe(Operator):
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "error")
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
 
     probe: Probe = field(default_factory=Probe)  # Settings for decoding the images.
 

@@ -47,7 +47,7 @@ class ClipHash(Operator):
             "How 4 grey frames of 16 x 16 pixels differ from their mean. It confirms duplicates.",
         ),
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         rows = []

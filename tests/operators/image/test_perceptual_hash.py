@@ -9,9 +9,11 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels, decode, encode_jpeg, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.perceptual_hash import (
+    DEFAULT_RADIUS,
     PerceptualHash,
     perceptual_hash,
     tiny_thumbnail,
@@ -101,3 +103,26 @@ def test_a_tiny_thumbnail_contains_exact_means(size: tuple[int, int]) -> None:
     expected = cv2.cvtColor(means, cv2.COLOR_RGB2GRAY).ravel().astype(int)
     luma = np.frombuffer(tiny_thumbnail(rgb), np.uint8)[: 32 * 32]
     assert np.abs(luma - expected).max() <= 1
+
+
+def mirror_left_half(rgb: Pixels) -> Pixels:
+    left = rgb[:, : rgb.shape[1] // 2]
+    return np.hstack([left, left[:, ::-1]])
+
+
+SYMMETRIES = {
+    "left and right": mirror_left_half,
+    "both axes": lambda rgb: mirror_left_half(mirror_left_half(rgb).swapaxes(0, 1)),
+    "half a turn": lambda rgb: np.vstack([rgb[:150], rgb[:150][::-1, ::-1]]),
+    "stripes": lambda rgb: rgb[:, 100:101].repeat(400, axis=1),
+}
+
+
+@pytest.mark.parametrize("symmetry", SYMMETRIES)
+def test_copies_of_symmetric_images_are_close(images: list[Pixels], symmetry: str) -> None:
+    for rgb in images:
+        symmetric = np.ascontiguousarray(SYMMETRIES[symmetry](rgb))
+        height, width = symmetric.shape[:2]
+        smaller = resize(symmetric, round(0.7 * height), round(0.7 * width))
+        copy = decode(encode_jpeg(smaller, 85)).rgb
+        assert distance(perceptual_hash(symmetric), perceptual_hash(copy)) <= DEFAULT_RADIUS

@@ -70,7 +70,7 @@ def check_versions(folder, write_versions):
     os.chdir(folder)
     recipe = save_recipe("table", "parquet", {"key_column": "id"})
     counts = []
-    with patch.object(hashing, "perceptual_hash", wraps=hashing.perceptual_hash) as hashed:
+    with patch.object(hashing, "_hash_means", wraps=hashing._hash_means) as hashed:
         for _ in write_versions():
             command("curate", recipe)
             counts.append(hashed.call_count)
