@@ -22,12 +22,13 @@ from nextscale.infra.video.decode import RawFrame, decode_frames, probe, span_in
 from nextscale.infra.video.errors import decode_errors
 from nextscale.infra.video.facts import VideoFacts
 from nextscale.infra.video.file import VideoFile
-from nextscale.infra.video.frames import Frame, to_frames
+from nextscale.infra.video.frames import Frame, decoded_images, to_frames
 from nextscale.infra.video.process import worker_process
 from nextscale.infra.video.stream import open_stream
 from nextscale.operators.columns import append_rows, compute_rows
-from nextscale.operators.image.borders import Bars, find_bars
+from nextscale.operators.image.borders import Bars
 from nextscale.operators.operator import Operator
+from nextscale.operators.video.padding import find_padding
 
 MAX_HASHED_BYTES = 256 << 20
 _FRAMES_FOR_BARS = 12  # Bars are measured on the first frames, which wait in memory at full size.
@@ -97,7 +98,7 @@ class ClipProbe(Operator):
         *_METADATA,
         column("frames", pa.list_(FRAME_TYPE), "", "The decoded frames, which are not stored."),
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
     not_in_output: ClassVar[tuple[str, ...]] = ("limit_s",)
 
     short_side: int = 512  # Larger frames are downscaled to this short side, in pixels.
@@ -112,7 +113,7 @@ class ClipProbe(Operator):
     limit_s: float = 60.0  # The time limit for decoding one clip, in seconds.
     # The maximum number of frames per clip. If there would be more, they are thinned out evenly.
     max_candidates: int = 64
-    # Whether to crop away bars, such as letterboxing, that the frames have in common.
+    # Whether to crop away padding that stays in place in all frames: bars, and blurred wings.
     crop_bars: bool = False
     # With `every_s`, frames are closer together in a clip that would have fewer than this number.
     min_candidates: int = 1
@@ -220,20 +221,13 @@ def _convert_frames(
     sides = [settings.short_side, settings.partner_short_side]
     examined = list(islice(raw_frames, _FRAMES_FOR_BARS)) if settings.crop_bars else []
     frames = [frame.convert(*sides) for frame in examined]
-    bars = _common_bars(frames)
+    bars = find_padding(decoded_images(frames))
     if not any(bars):
         return frames + [frame.convert(*sides) for frame in raw_frames], bars
 
     # Scale to a larger size, so that the requested short sides remain after cropping.
     sides = [bars.side_for(side, video.height, video.width) for side in sides]
     return [_crop(frame.convert(*sides), bars) for frame in chain(examined, raw_frames)], bars
-
-
-def _common_bars(frames: list[Frame]) -> Bars:
-    """Return the median of the frames' letterbox bars, as a dark scene hides or widens them."""
-    bars_per_frame = (find_bars(frame.rgb) for frame in frames if frame.rgb is not None)
-    ordered = sorted(bars for bars in bars_per_frame if bars is not None)
-    return ordered[(len(ordered) - 1) // 2] if ordered else Bars()
 
 
 def _crop(frame: Frame, bars: Bars) -> Frame:
