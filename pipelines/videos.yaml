@@ -18,13 +18,14 @@ sources:
 
 clips:                             # Our operators only score the clips that lack these values.
   given: {aesthetic: aesthetic_score, clarity: clarity_score}
+  probe: {crop_bars: true}         # Remove bars and blurred wings from all frames.
 
 encoder:                           # The model is a Hugging Face Hub id or a folder.
   model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
 
 scores:
   - name: heuristics               # These operators share 4 decoded frames of each clip.
-    operators: [clip_hash, clarity, screen, logo, subtitles, moving_area, motion]
+    operators: [clip_hash, tones, clarity, screen, logo, subtitles, moving_area, motion]
     pool: {unit_rows: 32, batch_rows: 8}
   - name: models
     gate: rules                    # Skips the clips that the rules up to `logo` reject.
@@ -66,6 +67,7 @@ decide:
     - {name: ugly, keep: "coalesce((metadata ->> 'aesthetic_score')::FLOAT > 4.3, true)"}
     - {name: too_long, keep: "duration_s <= 20"}
     - {name: small, keep: "least(width, height) >= 512"}
+    - {name: ruined_tones, keep: "tonal_range >= 72 AND blown_fraction < 0.3"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
       keep: moving_fraction > 0.003 OR motion > 2
     - {name: blurred, keep: "clarity > 0.3"}

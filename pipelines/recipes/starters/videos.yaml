@@ -14,14 +14,14 @@ clips:
   shots:                           # Cut videos where the scene changes. `null` keeps them whole.
     min_clip_s: 2                  # Shorter shots are left out.
     max_clip_s: 10                 # Longer shots are split into equal clips.
-  probe: {crop_bars: true}         # Remove black bars from all frames.
+  probe: {crop_bars: true}         # Remove bars and blurred wings from all frames.
 
 encoder:                           # The model is a Hugging Face Hub id or a folder.
   model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
 
 scores:
   - name: heuristics               # These operators share 4 decoded frames of each clip.
-    operators: [clip_hash, clarity, screen, logo, subtitles, moving_area, motion]
+    operators: [clip_hash, tones, clarity, screen, logo, subtitles, moving_area, motion]
     pool: {unit_rows: 32, batch_rows: 8}
   - name: models                   # Detects the watermarks of stock agencies.
     gate: rules                    # Skips the clips that the rules up to `logo` reject.
@@ -44,6 +44,7 @@ decide:
   rules:                           # A sample is rejected by the first rule that it fails.
     # - {name: length, keep: "duration_s BETWEEN 2 AND 20"}    # Use it with `shots: null`.
     - {name: small, keep: "least(width, height) >= 256"}
+    - {name: ruined_tones, keep: "tonal_range >= 72 AND blown_fraction < 0.3"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
       keep: moving_fraction > 0.003 OR motion > 2
     - {name: blurred, keep: "clarity > 0.3"}

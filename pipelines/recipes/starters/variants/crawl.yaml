@@ -2,7 +2,7 @@
 
 scores:                            # Each group has its own table. Adding one recomputes no other.
   - name: heuristics               # This group needs no models, and scores every image.
-    operators: [perceptual_hash, detail, compression, clarity, borders, colour]
+    operators: [perceptual_hash, detail, compression, tones, clarity, borders, colour]
   - name: models                   # Its workers use all GPUs, or else all cores.
     gate: rules                    # Skips the images that the rules up to `blurred` reject.
     operators:                     # Add your own: {use: my_module:MyOperator}.
@@ -34,6 +34,7 @@ decide:
         '^https?://([^/]+\.)?(alamy|bigstockphoto|canstockphoto|colourbox|depositphotos|dreamstime'
         || '|ftcdn|gettyimages|pngtree|previews\.123rf|shutterstock|vectorstock)\.')
     - {name: ruined_jpeg, keep: "file_quality > 15"}
+    - {name: ruined_tones, keep: "tonal_range >= 72 AND blown_fraction < 0.3"}
     - {name: blurred, keep: "clarity > 0.3"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: placeholder, keep: "placeholder < 0.5"}   # The thresholds suit SigLIP 2.

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.usefixtures("keep_models")
 
 IMAGE = (
     "perceptual_hash clarity borders colour aesthetics topics image_embedding similarity screen "
+    "tones "
     "image_type overlays web_junk signature image_classifier text_in_image text_rendering judge"
 ).split()
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # Frames have no caption.
