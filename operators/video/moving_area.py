@@ -60,6 +60,11 @@ class MovingArea(Operator):
 
 def changed_fractions(images: Sequence[Pixels]) -> list[float]:
     """Return the fraction of dissimilar windows between each two consecutive images [h, w, 3]."""
+    return [float(mask.mean()) for mask in find_changes(images)]
+
+
+def find_changes(images: Sequence[Pixels]) -> list[NDArray[np.bool_]]:
+    """Return where each two consecutive images [h, w, 3] differ, at a short side of up to 128."""
     if not images:
         return []
     # The frame size may change within a stream, so the first frame decides for all.
@@ -67,13 +72,13 @@ def changed_fractions(images: Sequence[Pixels]) -> list[float]:
     scale = min(1.0, _SHORT_SIDE / min(height, width))
     details = [_detail(resize(rgb, round(height * scale), round(width * scale))) for rgb in images]
 
-    fractions = []
+    masks = []
     for first, second in pairwise(details):
         covariance = cv2.blur(first * second, _WINDOW)
         variances = cv2.blur(first * first + second * second, _WINDOW)
         similarity = (2 * covariance + _NOISE_VARIANCE) / (variances + _NOISE_VARIANCE)
-        fractions.append(float((similarity < _MIN_SIMILARITY).mean()))
-    return fractions
+        masks.append(np.asarray(similarity < _MIN_SIMILARITY))
+    return masks
 
 
 def _detail(rgb: Pixels) -> NDArray[np.float32]:

@@ -3,10 +3,11 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from numpy.typing import NDArray
 
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
@@ -16,17 +17,21 @@ from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import load_ocr, ocr_identity
 from nextscale.operators.operator import Operator
 from nextscale.operators.video.logo import find_fixed_edges
+from nextscale.operators.video.moving_area import find_changes
 
 _AREA = 512 * 288  # Text is detected in frames with about this number of pixels.
 _STRIDE = 32  # The detector needs sides that are multiples of this.
 _MAX_DEGREES = 3  # Added text is horizontal, which text in the scene rarely is.
 _MIN_CHARACTERS = 3
 _MIN_FIXED_FRACTION = 0.4  # A line stays in place if this fraction of its edges does.
+_MIN_CHANGED = 0.05  # A line moves if this fraction of its box changes.
+_MAX_OTHER_CHANGES = 0.15  # The image is still if at most this fraction of its changes is not text.
 _MAX_LINES = 2  # Reading a line takes half as long as detecting all, so only the widest are read.
 
 # These lengths are fractions of the frame's sides. They were chosen on public videos.
 _MAX_HEIGHT = 0.4  # Taller boxes are textures instead of lines of text.
 _MAX_OFF_CENTRE = 0.05
+_CHANGE_MARGIN = 0.06  # A moving line causes changes up to this distance from its box.
 _SUBTITLE_ZONE = 0.35  # Subtitles lie within this distance from the bottom.
 _MIN_TITLE_WIDTH = 0.35
 _NEAR_EDGE = 0.12
@@ -45,8 +50,9 @@ class Subtitles(Operator):
 
     OCR reads every second frame. A horizontal line counts if it stays in place, and is in a corner,
     along the bottom like a news banner, or centred like a subtitle or a title. Signs in the scene
-    move with it, so they only count if a static camera shows them in such a place. Scrolling and
-    vertical text is missed.
+    move with it, so they only count if a static camera shows them in such a place. A line that
+    scrolls, like a news ticker or credits, counts if nothing but text moves between a frame and its
+    partner. Text that scrolls over a moving scene is missed, and so is vertical text.
 
     ``score_box`` is for the scores of sports broadcasts. These are lines near a corner that stay in
     place, and that are written one above the other or contain a result such as 2-1.
@@ -60,7 +66,7 @@ class Subtitles(Operator):
         column("subtitles_text", pa.string(), "", "The most confident line of burnt-in text."),
         column("score_box", pa.float32(), "0..1", "The OCR confidence of a match's score, or 0."),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     @property
     def identity(self) -> str:
@@ -116,12 +122,18 @@ class _Box(NamedTuple):
         is_next_line = height / 2 < abs(other.top - self.top) < 2 * height
         return is_next_line and abs(other.left - self.left) <= _MAX_INDENT
 
-    def crop(self, rgb: Pixels) -> Pixels:
-        """Return the box's pixels in a frame [h, w, 3] of any size."""
-        height, width = rgb.shape[:2]
-        rows = slice(int(self.top * height), int(self.bottom * height) + 1)
-        columns = slice(int(self.left * width), int(self.right * width) + 1)
-        return rgb[rows, columns]
+    def expand(self, margin: float) -> "_Box":
+        """Return the box with a margin on each side, which may extend past the frame."""
+        return _Box(
+            self.left - margin, self.top - margin, self.right + margin, self.bottom + margin
+        )
+
+    def crop(self, image: NDArray[Any]) -> NDArray[Any]:
+        """Return a view of the box's pixels in a frame or a mask [h, w, ...] of any size."""
+        height, width = image.shape[:2]
+        rows = slice(max(int(self.top * height), 0), int(self.bottom * height) + 1)
+        columns = slice(max(int(self.left * width), 0), int(self.right * width) + 1)
+        return image[rows, columns]
 
 
 class _Line(NamedTuple):
@@ -145,6 +157,7 @@ def _measure_clip(clip: Sequence[Frame]) -> dict[str, float | str | None]:
         boxes = _detect_lines(frame.rgb)
         added = [box for box in boxes if box.is_placed_like_added_text]
         added_lines += _read_fixed_lines(added, frame, frames)
+        added_lines += _read_lines(_find_scrolling(boxes, frame), frame.rgb)
 
         near_corner = [box for box in boxes if box.is_placed_like_score]
         for line in _read_fixed_lines(near_corner, frame, frames):
@@ -162,11 +175,27 @@ def _measure_clip(clip: Sequence[Frame]) -> dict[str, float | str | None]:
 def _read_fixed_lines(boxes: Sequence[_Box], frame: Frame, clip: Sequence[Frame]) -> list[_Line]:
     """Read the widest of those boxes of a frame that stay in place during the clip."""
     assert frame.rgb is not None
-    fixed_boxes = [box for box in boxes if _stays_in_place(box, frame, clip)]
-    fixed_boxes.sort(key=lambda box: box.width, reverse=True)
+    return _read_lines([box for box in boxes if _stays_in_place(box, frame, clip)], frame.rgb)
+
+
+def _find_scrolling(boxes: Sequence[_Box], frame: Frame) -> list[_Box]:
+    """Return the lines that move between a frame and its partner, unless the scene moves too."""
+    if not boxes or frame.rgb is None or frame.partner is None:
+        return []
+    [has_changed] = find_changes([frame.rgb, frame.partner])
+    moving_boxes = [box for box in boxes if box.crop(has_changed).mean() >= _MIN_CHANGED]
+
+    other_changes = has_changed.copy()
+    for box in moving_boxes:
+        box.expand(_CHANGE_MARGIN).crop(other_changes).fill(False)
+    return moving_boxes if other_changes.sum() <= _MAX_OTHER_CHANGES * has_changed.sum() else []
+
+
+def _read_lines(boxes: Sequence[_Box], rgb: Pixels) -> list[_Line]:
+    """Read the widest boxes of a frame [h, w, 3]."""
     lines = []
-    for box in fixed_boxes[:_MAX_LINES]:
-        result = load_ocr(0.0)(box.crop(frame.rgb)[..., ::-1], use_det=False, use_rec=True)
+    for box in sorted(boxes, key=lambda box: box.width, reverse=True)[:_MAX_LINES]:
+        result = load_ocr(0.0)(box.crop(rgb)[..., ::-1], use_det=False, use_rec=True)
         text = result.txts[0]
         if sum(character.isalnum() for character in text) >= _MIN_CHARACTERS:
             lines.append(_Line(float(result.scores[0]), text, box))

@@ -76,3 +76,38 @@ def test_a_score_box_is_found_where_broadcasters_put_it(scene, lines, corner, is
     image = pan(scene)[0]
     image.paste(box, corner)
     assert (score_clip(Subtitles(), [image, image])["score_box"] > THRESHOLD) == is_score
+
+
+NEWS = "Government announces new budget for schools and roads. Heavy rain is expected in the north."
+
+
+def film(draw):
+    """Return the subtitle score of two frames with their partners. ``draw`` takes the time."""
+    partners = [draw(time_s + 0.125) for time_s in (0, 1)]
+    return score_clip(Subtitles(), [draw(0), draw(1)], partners)["subtitles"]
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        lambda time_s: (300 - 96 * time_s, 270),  # This is a news ticker.
+        lambda time_s: (300 - 400 * time_s, 270),
+        lambda time_s: (300 + 6 * time_s, 270),
+        lambda time_s: (300 - 24 * time_s, 80),
+        lambda time_s: (200, 200 - 40 * time_s),  # Credits roll upwards.
+    ],
+)
+def test_text_that_scrolls_over_a_still_image_counts(scene, place):
+    still = pan(scene)[0]
+    assert film(lambda time_s: add_text(still, NEWS, place(time_s))) > THRESHOLD
+
+
+def test_the_lettering_of_a_moving_object_does_not_count(scene):
+    van = add_text(scene.resize((200, 130)).rotate(180), "BAKERY", (100, 65))
+
+    def draw(time_s):
+        frame = pan(scene)[0]
+        frame.paste(van, (round(20 + 96 * time_s), 60))
+        return frame
+
+    assert film(draw) == 0
