@@ -1,4 +1,4 @@
-"""Classes of frames with known motion, and the time to find them: DIS first, and RAFT only.
+"""Classes of frames with known motion, and the time to find them: with DIS alone, and with RAFT.
 
     python -m benchmarks.frame_classes [PHOTOGRAPHS] [--dis-first] [--seeds NUMBER]
 

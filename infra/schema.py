@@ -431,10 +431,10 @@ TEXTS = make_schema(
 # `operators.video.flow.motion_statistics` documents these columns.
 _MOTION = """
 short_s short_speed short_direction_variance short_camera_speed short_camera_fraction
-short_object_speed short_object_fraction short_unlike short_contrast short_detail_fraction
-across_s across_shift across_direction_variance across_camera_shift across_camera_fraction
-across_object_shift across_object_fraction across_changed_fraction across_unlike across_contrast
-across_colours across_points
+short_object_speed short_object_fraction short_prominence short_unlike short_contrast
+short_detail_fraction across_s across_shift across_direction_variance across_camera_shift
+across_camera_fraction across_object_shift across_object_fraction across_changed_fraction
+across_unlike across_contrast across_colours across_points
 """
 
 CANDIDATE = pa.struct(

@@ -31,8 +31,6 @@ from nextscale.operators.video.spread import importance, spread
 from nextscale.operators.video.unusable_frames import find_unusable
 
 GRID = 8  # A candidate's flow is stored as GRID x GRID vectors.
-# `MotionRule.other_scene` is multiplied by this for DIS, which matches more detail across a cut.
-_DIS_OTHER_SCENE = 0.87
 
 _Error = dict[str, str]
 
@@ -44,15 +42,16 @@ class FrameSelection(Operator):
     Each candidate is compared with its partner shortly after it, and with the previous candidate
     (see `operators.video.flow.motion_classes`). The first frame qualifies, and so does each frame
     with object motion or a cut. The frame after a motion qualifies too, because it shows the
-    result. So does a frame of a resting camera that has slowly become different.
+    result. So does a frame of a resting camera that has slowly become different. In a shot of
+    scenery, only the first frame qualifies (see `operators.video.flow.parallax`).
 
     If more than ``max_frames`` qualify, the frames that are farthest apart are kept (see
     `operators.video.spread`). The distance between two candidates is the mean length of the optical
     flow between them, or the frame's short side at a cut. Near duplicates are then dropped. Unless
     ``across_cuts`` is set, only the frames of one shot qualify.
 
-    On a CPU, the flow method RAFT takes 30 times as long as DIS. With ``dis_first``, RAFT therefore
-    only checks small objects that DIS finds while the camera moves.
+    RAFT misses small subjects, so the method DIS refines its flow, except for the paper's rule. On
+    a CPU, RAFT takes 30 times as long as DIS, which therefore runs alone with ``dis_first``.
 
     All kept frames of a clip are cropped to the same size by `operators.image.level_image`. They
     are never enlarged, so they must have been decoded large enough for ``level``. Rows fail with
@@ -67,7 +66,7 @@ class FrameSelection(Operator):
     writes: ClassVar[pa.Schema] = pa.schema(
         [FRAMES.field(name) for name in ("candidates", "num_candidates", "num_kept")]
     )
-    version: ClassVar[int] = 11
+    version: ClassVar[int] = 12
 
     level: int = 512  # The resolution level of the kept frames, such as 256, 512 or 1024.
     # The maximum number of frames to keep per clip. The default is 5 up to resolution 512, and 3
@@ -80,8 +79,7 @@ class FrameSelection(Operator):
     # from the shot in which the most frames qualify.
     across_cuts: bool = False
     flow: Flow = field(default_factory=Flow)  # How optical flow is computed.
-    # If `flow` uses RAFT on a CPU, run the faster method DIS first, and use RAFT only where DIS is
-    # uncertain.
+    # If `flow` would run RAFT on a CPU, use only the faster method DIS.
     dis_first: bool = True
     # The thresholds that classify a frame as static, camera motion, object motion or a cut.
     rule: MotionRule = field(default_factory=MotionRule)
@@ -190,30 +188,15 @@ class FrameSelection(Operator):
 
     def _measure(self, candidates: Sequence["_Candidate"], raw: RawFlows) -> list["_Motion"]:
         """Classify the motion at each candidate, given the flows of `_Clip.pairs`."""
-        rule = self.rule
-        if raw.is_preliminary or self.flow.method == "dis":
-            # DIS matches more detail across a cut, so it needs a lower threshold for cuts.
-            rule = replace(self.rule, other_scene=_DIS_OTHER_SCENE * self.rule.other_scene)
-
+        is_from_raft = self.flow.is_raft and not raw.is_preliminary
+        if is_from_raft and self.rule.rule != "paper":
+            raw = raw.refined()
         flows = raw.corrected()
-        short_flows = flows[0::2]
-        across_flows = flows[1::2]
         motions = [
-            _classify(rule, candidate, short_flows[i], across_flows[i])
-            for i, candidate in enumerate(candidates)
+            _classify(self.rule, candidate, short, across)
+            for candidate, short, across in zip(candidates, flows[0::2], flows[1::2], strict=True)
         ]
-        if not raw.is_preliminary:
-            return motions
-
-        # Let RAFT check the objects that DIS may have found in noise.
-        uncertain_pairs = [
-            candidate.short if rule.may_be_noise(motion.verdict) else None
-            for candidate, motion in zip(candidates, motions, strict=True)
-        ]
-        for i, raft_flow in enumerate(self.flow.flow([_pixels(pair) for pair in uncertain_pairs])):
-            if raft_flow is not None:
-                motions[i] = _classify(rule, candidates[i], raft_flow, across_flows[i])
-        return motions
+        return _dismiss_parallax(self.rule, motions)
 
     def _select(
         self, clip: "_Clip", motions: Sequence["_Motion"]
@@ -428,6 +411,18 @@ def _classify(
         cells = cv2.resize(short, (GRID, GRID), interpolation=cv2.INTER_AREA)
         grid = np.asarray(cells / candidate.short.baseline_s, np.float32).ravel().tolist()
     return _Motion(verdict, step, grid)
+
+
+def _dismiss_parallax(rule: MotionRule, motions: Sequence[_Motion]) -> list[_Motion]:
+    """Apply `MotionRule.dismiss_parallax` to each shot of a clip."""
+    shots: list[list[MotionVerdict]] = []
+    for motion in motions:
+        if not shots or motion.verdict.class_ == "cut":
+            shots.append([])
+        shots[-1].append(motion.verdict)
+    verdicts = chain.from_iterable(map(rule.dismiss_parallax, shots))
+    pairs = zip(motions, verdicts, strict=True)
+    return [replace(motion, verdict=verdict) for motion, verdict in pairs]
 
 
 def _with_flow(pair: _FramePair | None, flow: FlowField | None) -> Pair | None:

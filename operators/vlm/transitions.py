@@ -129,7 +129,7 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 8
+    version: ClassVar[int] = 9
 
     # What writes the texts. `openai` asks an OpenAI-compatible endpoint, `transformers` runs the
     # model in the workers, and `vllm` starts vLLM on the cluster's GPUs. `none` and `given` only

@@ -79,8 +79,8 @@ class Frames:
     # from the shot in which the most frames qualify.
     across_cuts: bool = False
     flow: Flow = field(default_factory=Flow)  # The optical flow method that measures motion.
-    # Whether to try the faster DIS optical flow first, and use RAFT only where DIS is uncertain.
-    # This only applies if `flow` is RAFT on a CPU.
+    # Whether the faster optical flow DIS replaces RAFT on a CPU. With false, a CPU computes the
+    # same flow as a GPU.
     dis_first: bool = True
     # The thresholds that classify a candidate frame's motion, which decides whether it is kept.
     rule: MotionRule = field(default_factory=MotionRule)

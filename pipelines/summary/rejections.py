@@ -65,7 +65,10 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "override": "undo these overrides in `nextscale explore`, or in the file of `overrides`",
     "too_elongated": "raise documents.max_cropped, if the texts do not describe the edges",
-    "too_few_frames": "lower frames.min_frames (a frame only counts if its objects have changed)",
+    "too_few_frames": (
+        "lower frames.min_frames (a frame only counts if its objects have changed), or "
+        "frames.rule.min_prominence to keep more clips with a moving camera"
+    ),
     "too_small_for_level": "use larger images, or lower documents.level",
 }
 # What to do before a retry can repair the rows with these types of errors.

@@ -20,9 +20,11 @@ from nextscale.infra.image import pixels
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import MERGED_FILES
 from nextscale.operators.image import probe
+from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.operators.vlm import prompt, shown, stored_answers
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, StoredAnswers
+from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.checks import replaced_results
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate as update_tables
@@ -420,6 +422,27 @@ def test_the_texts_of_clips_follow_their_video_but_not_another_span(server, monk
     curate_clips("moved.mp4", 0.3)
     assert server.take_count() > 1
     assert amount_to_confirm(curate_clips("moved.mp4", 0.3, "documents.level=128", status=2))
+
+
+def test_an_upgrade_asks_before_other_frames_replace_even_a_few_texts(server, monkeypatch):
+    write_clip("clips/a.mp4", 1)
+    operator = server.settings(engine="openai", caption_prompt="describe_clip.txt")
+    recipe = save_recipe(
+        "clips",
+        media="video",
+        scores=[{"name": "cheap", "operators": ["clarity"]}],
+        frames={"flow": {"method": "dis", "short_side": 128}},
+        transitions={"operator": operator},
+    )
+    with monkeypatch.context() as release_0_2:
+        release_0_2.setattr(FrameSelection, "version", 11)
+        release_0_2.setattr(FrameSelection, "frame_limit", 2)
+        release_0_2.setattr(Transitions, "version", 8)
+        command("curate", recipe)
+    server.take_count()
+
+    assert amount_to_confirm(command("curate", recipe, status=2))
+    assert server.take_count() == 0
 
 
 @pytest.mark.usefixtures("asks_at_once")

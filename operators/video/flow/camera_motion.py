@@ -27,11 +27,8 @@ _RANSAC_DRAWS = 256
 _REFINEMENTS = 8
 _MIN_FLOW_ERROR = 0.25  # Flow is never more precise than this many pixels.
 _RELATIVE_FLOW_ERROR = 0.05  # The error of a flow vector grows by this fraction of its length.
-_CELL = 2  # Frames are warped pixel by pixel, but compared in cells of 2 x 2 pixels.
+CELL = 2  # Frames are warped pixel by pixel, but compared in cells of 2 x 2 pixels.
 _MIN_AREA = 1 / 800  # The smallest object as a fraction of the frame, about 5 x 5 cells.
-_EDGE_CELLS = 3  # A region within this distance of the frame's edge touches it.
-_SAME_DIRECTION_COSINE = 0.95
-_MAX_FOLLOWED_SHIFT = 0.4  # A followed subject moves by less than this fraction of the background.
 _EXPOSURE_CHANGE = 16.0  # A larger change of the median grey level is a change of exposure.
 _OVEREXPOSED = 235.0  # Pixels from this grey level on are overexposed.
 # A larger squared difference of grey levels, over 3 x 3 cells, means new content. An edge that is
@@ -110,8 +107,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     """Find regions where ``flow`` differs from ``camera`` and explains the second frame better.
 
     Regions below 0.125% of the frame are ignored as noise, and so are faint details of a moving
-    view. Regions at the edge that move in the camera's direction at another speed are parallax,
-    unless the camera follows them.
+    view. Parallax also causes regions, which `operators.video.flow.parallax` tells from objects.
 
     Args:
         first: The first RGB frame [h, w, 3].
@@ -128,17 +124,17 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
         is_valid &= np.maximum(first_grey, warped_by_camera) < _OVEREXPOSED
 
     # Measure per cell how much better the full flow aligns the frames than the camera alone.
-    camera_error = _difference(first_grey, warped_by_camera + brightness_offset)
-    flow_error = _difference(first_grey, warp(second_grey, flow)[0] + brightness_offset)
+    camera_error = difference(first_grey, warped_by_camera + brightness_offset)
+    flow_error = difference(first_grey, warp(second_grey, flow)[0] + brightness_offset)
     improvement = camera_error - flow_error
     noise = max(float(np.median(camera_error)), 2.0)
 
     # The errors have one value per cell of 2 x 2 pixels, so subsample the rest to match. The
     # residual is the measured flow minus the camera's flow.
-    flow = flow[::_CELL, ::_CELL]
-    camera_flow = camera.flow[::_CELL, ::_CELL]
-    is_valid = is_valid[::_CELL, ::_CELL]
-    residual_length = lengths(camera.residual[::_CELL, ::_CELL])
+    flow = flow[::CELL, ::CELL]
+    camera_flow = camera.flow[::CELL, ::CELL]
+    is_valid = is_valid[::CELL, ::CELL]
+    residual_length = lengths(camera.residual[::CELL, ::CELL])
     # The error of flow grows with its length, and some frames have a high error everywhere.
     expected_error = _MIN_FLOW_ERROR + _RELATIVE_FLOW_ERROR * lengths(camera_flow)
     tolerance = np.maximum(1.5 * expected_error, 3 * np.median(residual_length))
@@ -147,10 +143,12 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     # A cell moves more clearly if its flow both fits better and differs more from the camera's.
     evidence = improvement * residual_length / tolerance
     objects = _regions(is_moving, width=3, min_area=_MIN_AREA)
-    objects = _drop_false_objects(objects, flow, camera_flow, evidence)
+    objects = _drop_artefacts(objects, flow, camera_flow, evidence)
 
     # Also measure all changes that the camera does not explain, even if no flow follows them.
-    has_changed = (camera_error > max(8 * noise, _MIN_CHANGE)) & is_valid
+    # The windows of the outer cells include content that enters or leaves the frame.
+    is_inside = cv2.erode(is_valid.astype(np.uint8), np.ones((5, 5), np.uint8), borderValue=0) > 0
+    has_changed = (camera_error > max(8 * noise, _MIN_CHANGE)) & is_inside
     changed_regions = _regions(has_changed, width=4, min_area=2 * _MIN_AREA)
     return MovingRegions(
         fraction=float((objects > 0).mean()),
@@ -159,7 +157,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     )
 
 
-def _difference(first: Grey, second: Grey) -> Grey:
+def difference(first: Grey, second: Grey) -> Grey:
     """Return the mean squared difference of two frames around each cell, ignoring lighting.
 
     Lamps, clouds and shadows change the brightness and the contrast of an area, but its details
@@ -167,7 +165,7 @@ def _difference(first: Grey, second: Grey) -> Grey:
     """
 
     def local_mean(values: Grey) -> Grey:
-        return average(values, _CELL, width=3)
+        return average(values, CELL, width=3)
 
     first_mean = local_mean(first)
     second_mean = local_mean(second)
@@ -199,10 +197,10 @@ def _regions(mask: NDArray[np.bool_], width: int, min_area: float) -> NDArray[np
     return np.asarray(np.where(is_large[regions], regions, 0), np.int32)
 
 
-def _drop_false_objects(
+def _drop_artefacts(
     regions: NDArray[np.int32], flow: FlowField, camera_flow: FlowField, evidence: Grey
 ) -> NDArray[np.int32]:
-    """Set the regions to 0 whose motion is only parallax or a compression artefact.
+    """Set the regions to 0 whose motion is only a compression artefact.
 
     Args:
         regions: The region number of each cell [h, w], or 0.
@@ -210,38 +208,14 @@ def _drop_false_objects(
         camera_flow: The flow that the camera alone causes [h, w, 2].
         evidence: How clearly each cell [h, w] moves on its own.
     """
-    height, width = regions.shape
-    max_camera_shift = np.abs(camera_flow).max((0, 1))
-    # Content that the camera moves out of the frame has no region. The (x, y) margin that counts as
-    # the frame's edge therefore grows with the camera's shift.
-    margin = max_camera_shift / _CELL + _EDGE_CELLS
+    max_camera_shift = np.abs(camera_flow).max()
     for number in np.unique(regions[regions > 0]):
-        rows, columns = np.nonzero(regions == number)
-        at_edge = (
-            min(columns.min(), width - 1 - columns.max()) <= margin[0]
-            or min(rows.min(), height - 1 - rows.max()) <= margin[1]
-        )
-        region_shift = flow[rows, columns].mean(axis=0)
-        camera_shift = camera_flow[rows, columns].mean(axis=0)
-        camera_length = np.hypot(*camera_shift)
-        length_product = float(np.hypot(*region_shift) * camera_length)
-        cosine = float(region_shift @ camera_shift) / max(length_product, 1e-6)
-        # Scenery at another depth reaches the frame's edge, and moves in the camera's direction.
-        is_parallax = (
-            at_edge and cosine > _SAME_DIRECTION_COSINE and camera_length > _MIN_FLOW_ERROR
-        )
-        # A subject that the camera follows nearly rests in the frame. So does distant scenery, but
-        # that is wider, or lies at the top or at a side.
-        is_resting = np.hypot(*region_shift) < _MAX_FOLLOWED_SHIFT * camera_length
-        is_central = abs(columns.mean() / width - 0.5) < 0.25 and np.ptp(columns) < 0.6 * width
-        if is_resting and is_central and rows.mean() > height / 3:
-            is_parallax = False
-
+        is_region = regions == number
+        residual = (flow[is_region] - camera_flow[is_region]).mean(axis=0)
         # When the camera moves, compression displaces faint details by about the camera's shift.
-        is_near_camera_shift = np.hypot(*(region_shift - camera_shift)) < 4 * max_camera_shift.max()
-        is_artefact = is_near_camera_shift and evidence[rows, columns].mean() < _MIN_EVIDENCE
-        if is_parallax or is_artefact:
-            regions = np.where(regions == number, 0, regions).astype(np.int32)
+        is_near_camera_shift = np.hypot(*residual) < 4 * max_camera_shift
+        if is_near_camera_shift and evidence[is_region].mean() < _MIN_EVIDENCE:
+            regions = np.where(is_region, 0, regions).astype(np.int32)
     return regions
 
 

@@ -7,7 +7,9 @@ whether the scene has changed at all. Lengths are in pixels of a frame whose sho
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import mean, median
 from typing import ClassVar, Literal
 
 from nextscale.infra.config import check_range
@@ -30,11 +32,14 @@ _STEADY_FRACTION = 0.7
 # The camera rests if, at its current speed, it moves less than this between two candidates.
 _RESTING_SHIFT = SIDE / 8
 _OUT_OF_SIGHT = 0.75 * SIDE  # After a larger shift, most of the previous view is gone.
-_SMALL_OBJECTS = 0.01  # Objects that cover a smaller fraction of the frame may be noise.
 # A fade changes the short pair's contrast by more than this factor, unlike flicker and noise.
 _FADING = 1.05
 _MIN_SPEED = 3.0  # Slower motion, in pixels per second, counts as static.
 _MIN_SHIFT = 2.0  # A smaller shift since the previous candidate frame counts as static.
+# The measured shift and speed of a camera on a tripod stay below these values.
+_TRIPOD_SHIFT = 0.2
+_TRIPOD_SPEED = 1.0
+_PEAK_WEIGHT = 0.25  # A brief subject must be four times as prominent as a lasting one.
 _SAME_POINTS = 12  # Two frames show the same scene if this many SIFT keypoints match.
 # A larger distance between the colour histograms of two frames indicates a cut. The distance is the
 # total variation, from 0 to 1.
@@ -69,6 +74,9 @@ class MotionRule:
     - camera: the camera moves, or has moved since the previous candidate.
     - static.
 
+    The parallax of a camera that travels through a scene also moves regions. Unless the camera
+    rests, the objects of a shot therefore need the confirmation of `dismiss_parallax`.
+
     The rule ``paper`` follows section 5.4, which does not give thresholds: a large shift or other
     colours are a cut, little motion is static, flow in one direction is camera, and the rest is
     object.
@@ -77,7 +85,7 @@ class MotionRule:
     ValueError for invalid settings.
     """
 
-    version: ClassVar[int] = 8
+    version: ClassVar[int] = 9
 
     # How motion is classified. `residual` subtracts the camera motion from the optical flow to find
     # objects. `paper` uses the variance of the flow's direction (paper, 5.4).
@@ -87,11 +95,16 @@ class MotionRule:
     # A cut also requires this distance between the colour histograms, from 0 to 1. After shots have
     # been cut, about 0.4 keeps fast motion from counting as a cut.
     min_cut_colours: float = 0.0
+    # If the camera moves, a shot only has objects if its mean `short_prominence` reaches this
+    # value, or one frame has four times as much. A lower value keeps more followed vehicles and
+    # more scenery, and 0 ignores parallax.
+    min_prominence: float = 0.14
 
     def __post_init__(self) -> None:
         if not 0 < self.other_scene < 1:
             raise ConfigError(f"other_scene is {self.other_scene}: choose between 0 and 1")
         check_range(self, ("min_cut_colours",), 0, 1)
+        check_range(self, ("min_prominence",), 0)
 
     def classify(self, short: Pair | None, across: Pair | None) -> MotionVerdict:
         """Classify the motion at a candidate frame.
@@ -115,16 +128,36 @@ class MotionRule:
             class_, evidence = self._classify_by_residual(statistics)
         return MotionVerdict(class_, evidence, statistics)
 
-    def may_be_noise(self, verdict: MotionVerdict) -> bool:
-        """Return whether a verdict of "object" should be checked with the better flow method RAFT.
+    def dismiss_parallax(self, shot: Sequence[MotionVerdict]) -> list[MotionVerdict]:
+        """Return the verdicts of one shot, all as "camera" if it only shows scenery.
 
-        While the camera moves, the fast method DIS finds small objects in compression noise.
+        One frame is weak evidence, because a subject may rest in it or move like scenery. The mean
+        and the peak of the shot therefore decide for all its frames. Cuts and the frames of a
+        resting camera keep their class, and so does everything with the rule ``paper``.
         """
-        object_fraction = verdict.statistics.get("short_object_fraction") or 0.0
-        speed = verdict.statistics.get("short_camera_speed") or 0.0
-        shift = verdict.statistics.get("across_camera_shift") or 0.0
-        is_moving = speed >= _MIN_SPEED or shift >= _MIN_SHIFT
-        return verdict.class_ == "object" and 0 < object_fraction < _SMALL_OBJECTS and is_moving
+        prominences = _list_values(shot, "short_prominence")
+        if self.rule == "paper" or not prominences:
+            return list(shot)
+        prominence = max(mean(prominences), _PEAK_WEIGHT * max(prominences))
+        if prominence >= self.min_prominence:
+            return list(shot)
+
+        # A slow camera is "static" in each frame, but its shifts add up to a change.
+        speed = median(_list_values(shot, "short_camera_speed"))
+        shift = median(_list_values(shot, "across_camera_shift") or [0.0])
+        dismissed_classes = []
+        if speed >= _TRIPOD_SPEED:
+            dismissed_classes = ["object", "static"]
+        elif shift >= _TRIPOD_SHIFT:
+            dismissed_classes = ["static"]
+
+        evidence = f"only the camera moves: the shot's prominence is {prominence:.2f}"
+        return [
+            MotionVerdict("camera", evidence, verdict.statistics)
+            if verdict.class_ in dismissed_classes
+            else verdict
+            for verdict in shot
+        ]
 
     def _classify_as_in_paper(self, values: Statistics) -> tuple[str, str]:
         """Return the motion class and its reason, from the flow's length and direction (5.4).
@@ -257,6 +290,12 @@ class MotionRule:
             f"{lost_detail:.0%} of the detail disappeared {across_period}, "
             f"colours differ by {colours:.2f}"
         )
+
+
+def _list_values(verdicts: Sequence[MotionVerdict], name: str) -> list[float]:
+    """Return a statistic of those verdicts that have it."""
+    values = (verdict.statistics.get(name) for verdict in verdicts)
+    return [value for value in values if value is not None]
 
 
 def _describe_period(seconds: float | None) -> str:

@@ -13,6 +13,7 @@ import numpy as np
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.operators.video.flow.camera_motion import FlowField, find_moving, fit_camera, lengths
+from nextscale.operators.video.flow.parallax import measure_prominence
 from nextscale.operators.video.flow.plain_areas import find_texture
 from nextscale.operators.video.flow.scene_change import compare_frames, match_points
 
@@ -36,6 +37,11 @@ STATISTICS: tuple[tuple[str, str, str], ...] = (
     ("short_camera_fraction", "0..1", "The fraction of the texture that moves with the camera."),
     ("short_object_speed", "px/s", "The mean speed of moving objects, relative to the camera."),
     ("short_object_fraction", "0..1", "The fraction of the frame that moving objects cover."),
+    (
+        "short_prominence",
+        "ratio",
+        "How much the strongest change that no camera motion explains stands out from the rest.",
+    ),
     ("short_unlike", "0..1", "The fraction of the detail that the partner does not show."),
     (
         "short_contrast",
@@ -139,6 +145,9 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
 
         if name == "short":
             statistics |= {
+                "short_prominence": measure_prominence(
+                    pair.first, pair.second, pair.flow, camera.flow
+                ),
                 "short_contrast": comparison.contrast,
                 "short_detail_fraction": comparison.detail,
             }

@@ -155,10 +155,7 @@ class Flow:
         """Return the uncorrected flow of each pair at its working size. None gives None."""
         if not self.is_raft:
             compute = _dis()
-            return [
-                None if pair is None else compute(_grey(pair[0]), _grey(pair[1]))
-                for pair in resized_pairs
-            ]
+            return [None if pair is None else compute(*pair, None) for pair in resized_pairs]
 
         # A batch of RAFT can only contain frames of one shape.
         flows: list[FlowField | None] = [None] * len(resized_pairs)
@@ -205,9 +202,20 @@ class RawFlows:
 
     pairs: Sequence[Pair | None]
     flows: Sequence[FlowField | None]
-    is_preliminary: bool = (
-        False  # Whether DIS has replaced RAFT, which should check doubtful pairs.
-    )
+    is_preliminary: bool = False  # Whether DIS has replaced RAFT.
+
+    def refined(self) -> "RawFlows":
+        """Return the flows after a search by DIS that starts from them, which runs on a CPU.
+
+        The small RAFT estimates one vector for 8 x 8 pixels, and thus misses limbs and distant
+        people. DIS keeps a given vector where it finds no better one.
+        """
+        compute = _dis()
+        flows = [
+            None if pair is None or flow is None else compute(*pair, flow)
+            for pair, flow in zip(self.pairs, self.flows, strict=True)
+        ]
+        return replace(self, flows=flows)
 
     def corrected(self) -> list[FlowField | None]:
         """Return the flows after the correction of plain areas, which runs on a CPU."""
@@ -221,13 +229,15 @@ def _grey(rgb: Pixels) -> Pixels:
     return np.asarray(cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY), np.uint8)
 
 
-def _dis() -> Callable[[Pixels, Pixels], FlowField]:
-    """Return a function that computes the flow of two grey frames by Dense Inverse Search."""
+def _dis() -> Callable[[Pixels, Pixels, FlowField | None], FlowField]:
+    """Return a function that computes flow by Dense Inverse Search, from an optional estimate."""
     method = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
 
-    def compute(first: Pixels, second: Pixels) -> FlowField:
+    def compute(first: Pixels, second: Pixels, estimate: FlowField | None) -> FlowField:
         # Without an initial flow, OpenCV may start from uninitialised memory.
-        initial_flow = np.zeros((*first.shape, 2), np.float32)
-        return np.asarray(method.calc(first, second, initial_flow), np.float32)
+        initial_flow = np.zeros((*first.shape[:2], 2), np.float32)
+        if estimate is not None:
+            initial_flow[:] = estimate
+        return np.asarray(method.calc(_grey(first), _grey(second), initial_flow), np.float32)
 
     return compute

@@ -22,7 +22,6 @@ from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule, M
 from nextscale.operators.video.flow.motion_statistics import STATISTICS, Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField, RawFlows
 from nextscale.operators.video.frame_selection import FrameSelection
-from tests.motion_cases import make
 
 DIS = Flow(method="dis")
 LOST = {"stage": "probe", "type": "corrupt", "message": "half of it is missing"}
@@ -57,6 +56,9 @@ class Marked(MotionRule):
 
 
 class Uncorrected(RawFlows):
+    def refined(self) -> RawFlows:
+        return self
+
     def corrected(self) -> list[FlowField | None]:
         return list(self.flows)
 
@@ -391,31 +393,24 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
 
 
 @pytest.mark.integration
-def test_raft_only_checks_small_objects_while_the_camera_moves(photo: Pixels) -> None:
-    """DIS finds such objects in compression noise, too."""
-    num_pairs: list[int] = []
+@pytest.mark.parametrize("dis_first", [True, False])
+def test_a_small_subject_is_found_with_and_without_raft(photo: Pixels, dis_first: bool) -> None:
+    """RAFT alone gives a patch of 16 x 16 pixels at the flow's size the motion around it."""
+    methods = []
 
-    # This records how many pairs each call passes to RAFT.
-    class Counted(Flow):
-        def flow(self, pairs: Any) -> list[FlowField | None]:
-            if self.is_raft:
-                num_pairs.append(sum(pair is not None for pair in pairs))
-            return super().flow(pairs)
+    class Recorded(Flow):
+        def _estimate(self, pairs: Any) -> list[FlowField | None]:
+            methods.append(self.method)
+            return super()._estimate(pairs)
 
-    # In the first clip, the camera pans by 4 pixels and a small patch moves on its own.
-    now, after = (np.ascontiguousarray(photo[20:276, left : left + 320]) for left in (40, 44))
-    now[100:122, 140:162] = after[100:122, 143:165] = photo[250:272, 200:222]
-    clips = [("object", [Frame(0.0, now, 0.125, after)])]
-
-    # The other two clips have a static camera.
-    for class_, kind in (("static", "still"), ("object", "moved_between")):
-        case = make("report", kind, 208)
-        clips.append((class_, [Frame(0.0, case.before), Frame(2.0, case.now, 2.125, case.after)]))
-    for class_, clip in clips:
-        result = FrameSelection(level=256, min_frames=1, flow=Counted())(table([clip]))
-        assert result["candidates"][0].as_py()[-1]["class"] == class_
-    # Only the first clip needs RAFT.
-    assert num_pairs == [1, 0, 0]
+    # The camera pans by 4 pixels, and a small patch moves on its own.
+    now, after = (photo[20:276, left : left + 320].copy() for left in (40, 44))
+    now[100:132, 140:172] = after[103:135, 139:171] = photo[250:282, 100:132]
+    flow = Recorded(short_side=128, device="cpu")
+    operator = FrameSelection(level=256, min_frames=1, flow=flow, dis_first=dis_first)
+    [candidate] = operator(table([[Frame(0.0, now, 0.125, after)]]))["candidates"][0].as_py()
+    assert candidate["class"] == "object"
+    assert methods == ["dis" if dis_first else "raft_small"]
 
 
 def test_failed_rows_stay_as_they_are() -> None:

@@ -192,19 +192,12 @@ def test_flicker_and_noise_do_not_count_as_motion(photo: Pixels) -> None:
     assert (motion.fraction, motion.changed) == (0, 0)
 
 
-def test_parallax_at_the_edge_counts_as_camera_motion(compose: Composer) -> None:
-    """A nearer part of the scene moves like the view, but faster, and extends out of the frame."""
-    # `compose` returns (first frame, second frame, flow). A patch at the given x moves 10 pixels to
-    # the right, and the view moves 5.
-    at_edge = compose(WIDTH - 40, 10)
-    inside = compose(100, 10)
-    flow = at_edge[2]
-    # Remove the vertical motion of the patch, so that it has the direction of the view.
-    flow[..., 1][flow[..., 0] == 10] = 0
-    assert find_moving(at_edge[0], at_edge[1], flow, fit_camera(flow)).fraction == 0
-
-    # A patch inside the frame is an object. It covers 3% of the frame.
-    assert find_moving(inside[0], inside[1], inside[2], fit_camera(inside[2])).fraction > 0.01
+def test_content_that_enters_at_the_border_is_not_a_change(photo: Pixels, thing: Pixels) -> None:
+    second = shifted(photo, 5, 0)
+    second[:, -4:] = 255 - thing[:, -4:]
+    second[:, :5] = thing[:, :5]
+    flow = field(5 + 0 * X, 0 * X)
+    assert find_moving(photo, second, flow, fit_camera(flow)).changed == 0
 
 
 def test_a_rotation_is_recovered_from_computed_flow() -> None:

@@ -212,7 +212,8 @@ def test_real_clips_get_the_class_that_a_person_assigned(
     previous, current, after = (
         flow.resize(rgb) for rgb in (before.rgb, now.rgb, now.partner) if rgb is not None
     )
-    short, across = flow.flow([(current, after), (previous, current)])
+    [raw] = flow.estimate_clips([[(current, after), (previous, current)]], dis_first=False)
+    short, across = raw.refined().corrected()
     assert short is not None
     assert across is not None
     short_s = (now.partner_s or 0) - (now.timestamp_s or 0)
@@ -220,6 +221,8 @@ def test_real_clips_get_the_class_that_a_person_assigned(
     verdict = MotionRule().classify(
         Pair(current, after, short, short_s), Pair(previous, current, across, across_s)
     )
+    if verdict.class_ == "object":
+        [verdict] = MotionRule().dismiss_parallax([verdict])
     assert verdict.class_ == class_, verdict.evidence
 
 
@@ -242,13 +245,30 @@ def test_a_flash_is_not_a_fade() -> None:
         assert verdict.class_ == "static", f"{seed}: {verdict.evidence}"
 
 
-@pytest.mark.parametrize("camera_motion", ["short_camera_speed", "across_camera_shift"])
-def test_a_small_object_is_only_suspected_as_noise_while_the_camera_moves(camera_motion) -> None:
-    def may_be_noise(pixels: float) -> bool:
-        # The object covers 0.5% of the frame, and objects below 1% count as small.
-        statistics = {"short_object_fraction": 0.005, camera_motion: pixels}
-        return MotionRule().may_be_noise(MotionVerdict("object", "", statistics))
+def review(classes: str, prominences: Sequence[float], speed: float, **settings) -> str:
+    """Return the first letters of a shot's classes after `dismiss_parallax`. X is a cut."""
+    names = {"s": "static", "c": "camera", "o": "object", "x": "cut"}
+    shot = [
+        MotionVerdict(
+            names[letter], "", NOTHING | {"short_prominence": value, "short_camera_speed": speed}
+        )
+        for letter, value in zip(classes, prominences, strict=True)
+    ]
+    letters = {name: letter for letter, name in names.items()}
+    return "".join(letters[v.class_] for v in MotionRule(**settings).dismiss_parallax(shot))
 
-    # The camera rests below 3 pixels per second, and below a shift of 2 pixels.
-    assert may_be_noise(5.0)
-    assert not may_be_noise(1.0)
+
+def test_the_mean_prominence_of_a_shot_decides_for_all_its_frames() -> None:
+    assert review("xoos", [0.05, 0.3, 0.1, 0.05], speed=2) == "xccc"
+    assert review("xoos", [0.05, 0.6, 0.0, 0.05], speed=2) == "xoos"
+
+
+def test_a_brief_subject_counts_if_it_is_very_prominent() -> None:
+    assert review("cccccccoc", [0.02] * 7 + [0.7, 0.02], speed=9) == "cccccccoc"
+    assert review("cccccccoc", [0.02] * 7 + [0.4, 0.02], speed=9) == "ccccccccc"
+
+
+def test_a_tripod_the_papers_rule_and_a_threshold_of_zero_dismiss_nothing() -> None:
+    assert review("sos", [0, 0.1, 0], speed=0.5) == "sos"
+    assert review("sos", [0, 0.1, 0], speed=20, rule="paper") == "sos"
+    assert review("sos", [0, 0, 0], speed=20, min_prominence=0) == "sos"
