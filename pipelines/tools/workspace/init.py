@@ -313,6 +313,11 @@ def _adapt_to_clip_table(
             "the paper's thresholds apply before any clip is decoded: motion_score > 4, "
             "clarity_score > 0.7 and aesthetic_score > 4.3. Our scores judge the rows without them"
         )
+    else:
+        notes.append(
+            "the rules `clarity` and `aesthetic` rank the clips, and keep 30% of any source, "
+            "however good it is. Raise their `top`, or remove them, to keep more"
+        )
     return replace(options, has_spans=has_spans, has_clip_scores=has_scores), notes
 
 
