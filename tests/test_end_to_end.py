@@ -146,6 +146,10 @@ def test_the_demo_with_its_published_models_shows_every_stage(tmp_path):
     first_kinds = "SELECT DISTINCT segments[1].kind FROM documents WHERE dataset = 'demo-clips'"
     assert connection.sql(f"{first_kinds} AND error IS NULL").fetchall() == [("text",)]
 
+    # In both shots of the skyscrapers, only the camera moves.
+    city = "SELECT doc_id FROM results WHERE key LIKE 'city.mp4%' AND status = 'kept'"
+    assert connection.sql(city).fetchall() == [(None,), (None,)]
+
 
 @pytest.mark.nightly
 def test_the_demo_falls_back_to_the_bundled_models_without_the_hub(tmp_path):

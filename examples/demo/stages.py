@@ -75,12 +75,17 @@ def describe_resampling(recipe: Recipe) -> Stage:
 
 
 def describe_frames(recipe: Recipe) -> Stage:
-    clips, candidates, kept = _query(
+    clips, candidates, kept, only_camera = _query(
         recipe,
-        "SELECT count(DISTINCT sample_id), count(*), count(*) FILTER (kept) "
-        "FROM candidates WHERE dataset = $dataset",
+        "SELECT count(*), sum(candidates), sum(kept), count(*) FILTER (is_camera) FROM ("
+        "SELECT count(*) AS candidates, count(*) FILTER (kept) AS kept, "
+        "bool_and(class = 'camera') AS is_camera "
+        "FROM candidates WHERE dataset = $dataset GROUP BY sample_id)",
     )
-    result = f"{kept} of {candidates} frames of {clips} clips are kept for their motion"
+    result = (
+        f"RAFT keeps {kept} of {candidates} frames of {clips} clips, and only the camera moves in "
+        f"{only_camera} of them"
+    )
     return Stage("frame selection", result, recipe.storage.path(f"{CLIPS_REPORT}#documents"))
 
 

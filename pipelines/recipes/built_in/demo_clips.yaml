@@ -19,7 +19,10 @@ decide:
     - {name: too_long, keep: "duration_s <= 20"}    # The paper has this and the next value (5.4).
     - {name: still, keep: "motion > 4"}             # Motion is in pixels/s at a short side of 256.
 
-frames: {}                   # A frame is considered every 2 s, and kept depending on its motion.
+frames:
+  every_s: 1                 # A frame is considered each second, and kept depending on its motion.
+  dis_first: false           # RAFT computes all optical flow, as it does on a GPU.
+  flow: {short_side: 128}
 transitions:
   operator:                  # The model captions the clips that have no caption of their own.
     engine: transformers
