@@ -170,6 +170,10 @@ CASES = {
         "peers text-quality text-duplicates --rounds 1 --scale 0.005 --without-peers",
         r"\| text-quality \| nextscale (?s:.*)\| text-duplicates \| nextscale (\| # ){4}\|",
     ),
+    "quality-cameras": Case(
+        "quality <checkouts> work --only cameras",
+        r"starter, DIS: subjects with a document \| 1 of 1 (?s:.*)paper, RAFT: subjects",
+    ),
     "quality-crawls": Case(
         "quality <checkouts> work --only crawls",
         r"no filter: junk among the kept \| 1 of 2 (?s:.*)starter: good pairs lost \| \d of 1 ",
@@ -188,6 +192,11 @@ CASES = {
     "quality-images": Case(
         "quality <checkouts> work --only images",
         r"good images lost \| \d of 2 (?s:.*)swapped captions rejected \| \d of 2 ",
+        needs=("siglip2",),
+    ),
+    "quality-tones": Case(
+        "quality <checkouts> work --only tones",
+        r"planted damage that stays \| 0 of 6 (?s:.*)`night` lost as `ruined_tones` \| 0 of 1 ",
         needs=("siglip2",),
     ),
     "quality-videos": Case(
@@ -400,6 +409,8 @@ LABELS = {
         "a/first,HEAD,flower.jpg,flower.jpg,test,Add a bee,local,unchanged",
     ],
     "events": ["a/first,HEAD,bunny.mp4,test,event,0,3,0,1,2,3,a rabbit leaves its burrow"],
+    "cameras": ["a/first,HEAD,bunny.mp4,test,subject_resting,1,0,2,a rabbit leaves its burrow"],
+    "tones": ["a/first,HEAD,flower.jpg,test,night"],
     "videos": ["a/first,HEAD,bunny.mp4,test,0,3,good,"],
 }
 OASIS_COMMITS = {"bkurdi/shiny-server": "1a3bcad", "aenneb/OASIS-beauty": "3751d2a"}

@@ -11,7 +11,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.quality import crawls, edits, events, images, videos
+from benchmarks.quality import cameras, crawls, edits, events, images, tones, videos
 from nextscale.infra.errors import ConfigError
 
 
@@ -22,7 +22,8 @@ def main() -> None:
     parser.add_argument("checkouts", type=Path)
     parser.add_argument("work", type=Path)
     parser.add_argument("--split", choices=("tune", "test"), default="test")
-    parser.add_argument("--only", choices=("images", "crawls", "videos", "events", "edits"))
+    names = ("images", "tones", "crawls", "videos", "events", "cameras", "edits")
+    parser.add_argument("--only", choices=names)
     parser.add_argument("--no-captions", action="store_true", help="Do not caption the clips.")
     options = parser.parse_args()
 
@@ -32,12 +33,16 @@ def main() -> None:
     try:
         if options.only in (None, "images"):
             results += images.measure(options.checkouts, work, options.split)
+        if options.only in (None, "tones"):
+            results += tones.measure(options.checkouts, work, options.split)
         if options.only in (None, "crawls"):
             results += crawls.measure(options.checkouts, work, options.split)
         if options.only in (None, "videos"):
             results += videos.measure(options.checkouts, work, options.split, captions=captions)
         if options.only in (None, "events"):
             results += events.measure(options.checkouts, work, options.split, captions=captions)
+        if options.only in (None, "cameras"):
+            results += cameras.measure(options.checkouts, work, options.split)
         if options.only in (None, "edits"):
             results += edits.measure(options.checkouts, work, options.split)
     except ConfigError as error:

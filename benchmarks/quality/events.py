@@ -47,7 +47,17 @@ def curate(
     checkouts: Path, folder: Path, labels: pd.DataFrame, *, captions: bool | None
 ) -> nextscale.Dataset:
     """Run the starter on a table of the labelled spans, each of which becomes one clip."""
-    videos = folder / "videos"
+    source = write_spans(checkouts, folder / "videos", labels)
+    recipe = folder / "events.yaml"
+    recipe.unlink(missing_ok=True)
+    nextscale.init("videos", folder / "videos", output=recipe, captions=captions)
+    dataset = nextscale.open(recipe, {"sources": [source], "clips.shots": None})
+    dataset.curate()
+    return dataset
+
+
+def write_spans(checkouts: Path, videos: Path, labels: pd.DataFrame) -> dict[str, str]:
+    """Write the labelled videos and a table of their spans to a folder, and return that source."""
     videos.mkdir(parents=True, exist_ok=True)
     with (videos / "spans.csv").open("w", newline="", encoding="utf-8") as file:
         table = csv.writer(file)
@@ -58,14 +68,8 @@ def curate(
                 copy.write_bytes(PublicFile(checkouts, row.repository, row.commit, row.path).read())
             table.writerow([copy.name, row.start_s, row.end_s, number])
 
-    recipe = folder / "events.yaml"
-    recipe.unlink(missing_ok=True)
-    nextscale.init("videos", videos, output=recipe, captions=captions)
     source = {"name": "spans", "kind": "csv", "path": str(videos), "video_column": "video"}
-    source |= {"start_column": "start", "end_column": "end"}
-    dataset = nextscale.open(recipe, {"sources": [source], "clips.shots": None})
-    dataset.curate()
-    return dataset
+    return source | {"start_column": "start", "end_column": "end"}
 
 
 def read_outcomes(dataset: nextscale.Dataset) -> pd.DataFrame:

@@ -90,6 +90,8 @@ def measure_real(dataset: nextscale.Dataset, images: Sequence[Labelled]) -> list
     for type_ in GENERAL_CAPTIONS:
         lost = [good[image] for image in good if image.type == type_]
         results.append(count(f"good images lost: {type_}", lost, "at most 10%"))
+    as_ruined = ["ruined_tones" in names for names in good.values()]
+    results.append(count("good images lost as `ruined_tones`", as_ruined, "at most 0.5%"))
     as_copies = [COPY_RULES & good[image] for image in good if image.subject]
     results.append(count("shots, charts and variants lost as copies", as_copies, "none"))
     for label, target in FAULT_TARGETS.items():
