@@ -223,8 +223,8 @@ def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, l
     # In the script, the reads of rank 1 fail after step 3. The script then resumes this run, and
     # also trains an uninterrupted run in "<output>-whole".
     output = run_code(OUTAGE, write_recipe(config, tmp_path / "run.yaml"), num_ranks=2)
-    # Both ranks print the error.
-    assert len(re.findall(r"ConnectionError: no route.*Step 3 .*checkpoint", output)) == 2
+    # Both ranks print the error, possibly on one line.
+    assert len(re.findall(r"ConnectionError: no route.*?Step 3 .*?checkpoint", output)) == 2
     uninterrupted_config = replace(config, output=config.output + "-whole")
     assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
     assert_equal_checkpoints(
