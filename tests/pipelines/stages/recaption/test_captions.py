@@ -80,7 +80,8 @@ def test_hostile_answers_are_treated_as_plain_text(
     url, answers = endpoint
     # The server returns each hostile text in turn, then an HTTP error and too deeply nested JSON.
     answers += [*HOSTILE_CAPTIONS, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
-    caption = openai(url, max_retries=0)
+    # With several open requests, their order of arrival would decide which row gets which error.
+    caption = openai(url, max_retries=0, concurrency=1)
     captions = caption_all(recipe, materialize, operator=caption)
     con = catalog.connect(recipe.storage)
     # An answer that has given way to the given caption is the first variant.
