@@ -180,8 +180,8 @@ class Bars(NamedTuple):
         return cls(top / full_height, bottom / full_height, left / full_width, right / full_width)
 
 
-def find_bars(rgb: Pixels) -> Bars | None:
-    """Return the padding of an image [h, w, 3] uint8, or None for an image of one colour.
+def find_bars(rgb: Pixels) -> Bars:
+    """Return the padding of an image [h, w, 3] uint8. An image of one colour has none.
 
     Padding consists of two opposite bars of equal width in black, white or grey. Frames, single
     bars and the stripes of a flag may belong to the content, so they give empty `Bars`.
@@ -191,7 +191,7 @@ def find_bars(rgb: Pixels) -> Bars | None:
     jpeg_block = ceil_div(_JPEG_BLOCK * height, rgb.shape[0])
     top, bottom, left, right = _measure_bars(reduced, jpeg_block)
     if top == height:
-        return None
+        return Bars()
 
     # Require two opposite bars of nearly equal width, and none on the other two sides.
     is_letterbox = top > 0

@@ -104,7 +104,7 @@ class Probe(Operator):
 
         bars = Bars()
         if self.crop_bars:
-            bars = find_bars(rgb) or Bars()
+            bars = find_bars(rgb)
         _, _, height, width = bars.box(decoded.height, decoded.width)
         if any(bars):
             # The content must still have the wanted short side without the bars.
