@@ -80,8 +80,7 @@ def test_hostile_answers_are_treated_as_plain_text(
     url, answers = endpoint
     # The server returns each hostile text in turn, then an HTTP error and too deeply nested JSON.
     answers += [*HOSTILE_CAPTIONS, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
-    # With several open requests, their order of arrival would decide which row gets which error.
-    caption = openai(url, max_retries=0, concurrency=1)
+    caption = openai(url, max_retries=0)
     captions = caption_all(recipe, materialize, operator=caption)
     con = catalog.connect(recipe.storage)
     # An answer that has given way to the given caption is the first variant.
@@ -101,13 +100,18 @@ def test_hostile_answers_are_treated_as_plain_text(
     )
     assert errors.keys() >= {("http_400",), ("bad_response",)}
 
+    def read_captions(record: TableRecord) -> pa.Table:
+        """Return the rows without their errors, which depend on the order of the requests."""
+        rows = pa.concat_tables(map(recipe.storage.read_table, record.paths()))
+        return rows.drop_columns("error").append_column("has_failed", rows["error"].is_valid())
+
     # Stored answers are reused without new requests.
-    original_bytes = recipe.storage.read(captions.path(0))
+    original_rows = read_captions(captions)
     recipe.storage.remove("captions")
     # Only the two errors remain, so any repeated request would change the table.
     answers[:] = [answer for answer in answers if isinstance(answer, tuple)]
     recomputed = caption_all(recipe, materialize, operator=caption)
-    assert recipe.storage.read(recomputed.path(0)) == original_bytes
+    assert read_captions(recomputed) == original_rows
 
     # Documents contain the same texts, and the report escapes them.
     segments = catalog.connect(recipe.storage).execute(
