@@ -8,6 +8,12 @@ An archive has these recipes, their sources, the folder ``workspace``, and `FACT
     clips       clips with generated captions and transitions
     painted     generated images
     edits       generated outputs of edits
+
+From format 8 on, it also has these:
+
+    reviewed    a rule without media, a gate, a file of overrides, `Brightness`, and packs
+    partial     the same recipe without overrides
+    best        a mixture that has only built some documents of `partial`
 """
 
 import json
@@ -27,6 +33,7 @@ PATTERNS = {
     "clips": range(48, 50),
     "painted": range(52, 55),
     "edits": range(56, 59),
+    "reviewed": (50, 51, 55, *range(59, 64)),
 }
 """The numbers of each dataset's patterns (see `stand_in.draw_pattern`)."""
 FINISHED = ("photos", "clips", "painted", "edits")
@@ -37,6 +44,11 @@ FORGOTTEN = 2
 DROPPED = 3
 RECAPTIONED = 4
 LABELLED = 5
+
+# A rule rejects these patterns of `reviewed` unread, but its file of overrides keeps the first one.
+UNLICENSED = (50, 51)
+DROPPED_IN_FILE = 55
+RECAPTIONED_IN_FILE = 59
 
 CORRECTED_CAPTION = "A person has corrected this caption."
 LABEL = "pretty"

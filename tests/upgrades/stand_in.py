@@ -8,13 +8,16 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
+import pyarrow as pa
 from PIL import Image
 
+from nextscale.operators.operator import Operator
 from tests.chat_server import answer_trial, chat_server, completion, image_urls
 
+SCORED_KEYS = "scored.txt"
 _COLOUR_STEP = 28  # JPEG and video compression change a colour by much less.
 
 
@@ -38,6 +41,22 @@ def encode_png(image: Image.Image) -> bytes:
     buffer = io.BytesIO()
     image.save(buffer, "PNG")
     return buffer.getvalue()
+
+
+@dataclass(frozen=True)
+class Brightness(Operator):
+    """Stands for a network that reads images and captions. It logs the key of each row."""
+
+    reads: ClassVar[tuple[str, ...]] = ("image", "key", "caption", "error")
+    writes: ClassVar[pa.Schema] = pa.schema({"brightness": pa.float32()})
+    version: ClassVar[int] = 1
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        with open(SCORED_KEYS, "a") as log:
+            log.writelines(f"{key}\n" for key in batch["key"].to_pylist())
+        images = batch["image"].to_pylist()
+        means = [np.frombuffer(image["rgb"], np.uint8).mean() for image in images]
+        return batch.append_column("brightness", pa.array(means, pa.float32()))
 
 
 @dataclass

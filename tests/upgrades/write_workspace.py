@@ -16,6 +16,7 @@ import shutil
 import socket
 import sys
 import tarfile
+from collections.abc import Iterable
 from contextlib import chdir
 from pathlib import Path
 from typing import Any
@@ -31,9 +32,9 @@ import nextscale
 from nextscale.infra.tables.record_format import FORMAT
 from nextscale.pipelines.stages.score.fitted.labels import save_labels
 from tests.clips import write_images
-from tests.pipelines.projects import HASHES, command, save_rows, select
+from tests.pipelines.projects import COPY_RULE, HASHES, command, save_rows, select
 from tests.upgrades import earlier_workspace as earlier
-from tests.upgrades.stand_in import StandIn, draw_pattern, encode_png
+from tests.upgrades.stand_in import SCORED_KEYS, Brightness, StandIn, draw_pattern, encode_png
 
 # A workspace records its own path, which must not reveal anything about the author's machine.
 FOLDER = Path("/tmp/nextscale-project")
@@ -46,7 +47,7 @@ TOKENIZER = "nextscale.examples.own_tokenizer:Mosaic"
 NUM_ANSWERS_BEFORE_STOP = 7
 
 
-def write_tar(path: str, numbers: range) -> None:
+def write_tar(path: str, numbers: Iterable[int]) -> None:
     """Write a WebDataset shard with a PNG file and an alt text for each pattern."""
     Path(path).parent.mkdir(exist_ok=True)
     with tarfile.open(path, "w") as tar:
@@ -78,6 +79,7 @@ def write_sources() -> None:
     write_tar("photos/00001.tar", patterns["photos"][6:])
     write_tar("stopped/00000.tar", patterns["stopped"])
     write_tar("estimated/00000.tar", patterns["estimated"])
+    write_tar("reviewed/00000.tar", patterns["reviewed"])
     for number in patterns["clips"]:
         write_clip(f"clips/{number}.mp4", number)
 
@@ -147,6 +149,43 @@ def write_recipes(server_url: str) -> None:
     )
 
 
+def write_reviewed_recipes() -> None:
+    """Write the recipes `reviewed` and `best`, and the files to which they refer."""
+    kept, _ = earlier.UNLICENSED
+    lines = [
+        f"00000.tar/{kept:05d},keep",
+        f"00000.tar/{earlier.DROPPED_IN_FILE:05d},drop",
+        f"00000.tar/{earlier.RECAPTIONED_IN_FILE:05d},keep,{earlier.CORRECTED_CAPTION}",
+    ]
+    Path("overrides.csv").write_text("\n".join(lines))
+    model = {"use": f"{Brightness.__module__}:{Brightness.__name__}"}
+    rules = [
+        {"name": "licensed", "keep": f"right(key, 5)::INT NOT IN {earlier.UNLICENSED}"},
+        {"name": "wide", "keep": "width >= height"},
+        COPY_RULE,
+        {"name": "bright", "top": 0.8, "by": "brightness"},
+    ]
+    write_recipe(
+        "reviewed",
+        {"kind": "webdataset"},
+        overrides="overrides.csv",
+        scores=[HASHES, {"name": "model", "gate": "rules", "operators": [model]}],
+        duplicates={},
+        decide={"rules": rules},
+        documents={"level": 64, "inversion": 0.5},
+        tokenizer={"use": TOKENIZER},
+        tokenize={},
+        pack={"packing": {"tokens_per_pack": 512}},
+    )
+    recipe = yaml.safe_load(Path("reviewed.yaml").read_text())
+    partial = recipe | {"dataset": "partial", "overrides": None}
+    Path("partial.yaml").write_text(yaml.safe_dump(partial, sort_keys=False))
+    component = {"name": "best", "recipe": "partial.yaml", "share": 1}
+    component["where"] = "right(key, 5)::INT > 60"
+    mixture = {"kind": "mixture", "name": "best", "workspace": "workspace"}
+    Path("best.yaml").write_text(yaml.safe_dump(mixture | {"components": [component]}))
+
+
 def run(*arguments: str, status: int = 0) -> None:
     print(command(*arguments, status=status))
 
@@ -173,6 +212,9 @@ def write_workspace(server: StandIn) -> None:
 
     for dataset in ("clips", "painted", "edits"):
         run("curate", f"{dataset}.yaml")
+    run("pack", "best.yaml")
+    run("pack", "reviewed.yaml")
+    Path(SCORED_KEYS).unlink()
     run("estimate", "estimated.yaml", "--rows", "20")
     server.max_answers = len(server.answered) + NUM_ANSWERS_BEFORE_STOP
     run("curate", "stopped.yaml", status=2)
@@ -205,6 +247,7 @@ def main() -> None:
     ):
         write_sources()
         write_recipes(server.url)
+        write_reviewed_recipes()
         write_workspace(server)
         results = {dataset: earlier.read_results(dataset) for dataset in earlier.FINISHED}
         facts = {"answered": sorted(server.answered), "results": results}
