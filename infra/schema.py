@@ -416,16 +416,10 @@ DUPLICATES = make_schema(
     ),
 )
 
-INHERITED_CAPTIONS = make_schema(
-    column("sample_id", pa.string(), "", "The id of a kept image without a caption of its own."),
-    column("caption", pa.string(), "", "The caption that it gets from a duplicate."),
-    column("inherited_from", pa.string(), "", "The id of that duplicate."),
-)
-
 TEXTS = make_schema(
     column("sample_id", pa.string(), "", "The id of the sample."),
     column("text", pa.string(), "", "A caption, an instruction or a transition of the sample."),
-    column("origin", pa.string(), "", "given, joined, inherited, generated or corrected."),
+    column("origin", pa.string(), "", "given, joined, generated or corrected."),
 )
 
 # `operators.video.flow.motion_statistics` documents these columns.

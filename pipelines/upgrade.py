@@ -1,7 +1,7 @@
 """Upgrade a workspace to the present format, without losing anything that it has paid for.
 
 Format 7 kept the answers of models in ``responses/<table>/<part>``, and knew generated images only
-through their table. Format 8 has both in one store. All other files are the same in both formats.
+through their table. Format 8 has both in one store. Format 9 no longer has the `FORMER_TABLES`.
 
 Every step can be repeated, and old files are deleted last, so a killed upgrade simply starts again.
 """
@@ -37,13 +37,15 @@ from nextscale.pipelines.engine.tasks import parallel_map
 
 logger = logging.getLogger(__name__)
 
+FORMER_TABLES = ("inherited_captions",)
+"""The kinds of tables that only earlier formats have. Takedowns would not reach their rows."""
 TASK_BYTES = 64 << 20  # A task converts this many bytes of answers at once.
 _GENERATORS = {class_.__name__: class_ for class_ in (GenerateImages, GenerateEdits)}
 
 
 def needs_upgrade(storage: Storage) -> bool:
     """Return whether a workspace has an earlier format. Raises ConfigError if that is too old."""
-    return read_workspace_format(storage) < FORMAT or bool(_list_former_answers(storage))
+    return read_workspace_format(storage) < FORMAT or bool(_list_own_files(storage, FORMER_ANSWERS))
 
 
 def upgrade_workspace(storage: Storage) -> None:
@@ -65,14 +67,17 @@ def upgrade_workspace(storage: Storage) -> None:
 
 
 def _upgrade(storage: Storage) -> None:
-    logger.info(
-        f"upgrading {storage.root} to format {FORMAT}, which keeps all paid results in one store"
-    )
-    if read_workspace_format(storage) < FORMAT:
+    logger.info(f"upgrading {storage.root} to format {FORMAT}, which keeps all paid results")
+    found = read_workspace_format(storage)
+    if found < 8:
         list(parallel_map(_store_generated_images, _list_generated_parts(storage)))
+    if found < FORMAT:
+        # An earlier version computes these tables again if the upgrade ends here.
+        for kind in FORMER_TABLES:
+            _remove_own_files(storage, kind)
         _mark_records(storage)  # From here on, earlier versions refuse the workspace.
 
-    sizes = _list_former_answers(storage)
+    sizes = _list_own_files(storage, FORMER_ANSWERS)
     token_limits: set[int] = set()
     with suppress(FileNotFoundError):
         token_limits.update(storage.read_json(PIXEL_KEYS))
@@ -82,11 +87,19 @@ def _upgrade(storage: Storage) -> None:
     if finished:
         storage.write_json(PIXEL_KEYS, sorted(token_limits))
 
+    _remove_own_files(storage, FORMER_ANSWERS)
+
+
+def _remove_own_files(storage: Storage, folder: str) -> None:
+    """Delete our files in a folder, records first, and then the folders that have become empty."""
+    sizes = _list_own_files(storage, folder)
+    records = [path for path in sizes if path.endswith(".json")]
+    _remove_all(storage, records)
     list(parallel_map(_remove_all, ((storage, paths) for paths in _group(sizes))))
     if storage.is_local:
-        for folder, _, _ in os.walk(storage.path(FORMER_ANSWERS), topdown=False):
+        for path, _, _ in os.walk(storage.path(folder), topdown=False):
             with suppress(OSError):  # The folder has files of the user.
-                os.rmdir(folder)
+                os.rmdir(path)
 
 
 def _mark_records(storage: Storage) -> None:
@@ -97,9 +110,9 @@ def _mark_records(storage: Storage) -> None:
             storage.write_json(path, storage.read_json(path) | {"format": FORMAT})
 
 
-def _list_former_answers(storage: Storage) -> dict[str, int]:
-    """Return the size in bytes of each file with answers in format 7, by its path."""
-    return {path: size for path, size, _ in storage.find(FORMER_ANSWERS) if is_own_file(path)}
+def _list_own_files(storage: Storage, folder: str) -> dict[str, int]:
+    """Return the size in bytes of each of our files in a folder, by its path."""
+    return {path: size for path, size, _ in storage.find(folder) if is_own_file(path)}
 
 
 def _group(sizes: dict[str, int]) -> Iterator[list[str]]:

@@ -27,7 +27,6 @@ from nextscale.infra.schema import (
     FILTERS,
     FRAMES,
     HELD_OUT,
-    INHERITED_CAPTIONS,
     LABELS,
     OUTCOMES,
     OVERRIDES,
@@ -151,7 +150,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ),
     (
         "texts",
-        "samples/, overrides/, inherited_captions/, captions/",
+        "samples/, overrides/, captions/",
         "One row for each text of a sample, in any dataset. `forget --where` searches them all.",
         TEXTS,
     ),
@@ -162,12 +161,6 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         DUPLICATES,
     ),
     ("decisions", "decisions/<dataset>/", "One row per sample.", DECISIONS),
-    (
-        "inherited_captions",
-        "inherited_captions/<dataset>/",
-        "One row per kept image that gets a caption from a duplicate.",
-        INHERITED_CAPTIONS,
-    ),
     (
         "outcomes",
         "outcomes/<dataset>/",

@@ -19,7 +19,6 @@ _MAIN_TEXTS: dict[str, tuple[str, str]] = {
     Tables.UNJOINED: ("caption", "'given'"),
     Tables.SAMPLES: (f"if({SOURCE_TEXTS} IS NULL, caption, NULL)", "'given'"),
     Tables.OVERRIDES: ("caption", "'corrected'"),
-    Tables.INHERITED_CAPTIONS: ("caption", "'inherited'"),
     Tables.CAPTIONS: ("text", f"if({_IS_COPY}, NULL, 'generated')"),
     ANSWERS: ("if(kind = 'text', text, NULL)", "'generated'"),
 }
@@ -29,7 +28,7 @@ _LISTS = {
     "variants": "if(item.style = 'given', NULL, 'generated'), NULL",
     "transitions": "'generated', NULL",
 }
-KINDS = (Tables.SAMPLES, Tables.OVERRIDES, Tables.INHERITED_CAPTIONS, Tables.CAPTIONS)
+KINDS = (Tables.SAMPLES, Tables.OVERRIDES, Tables.CAPTIONS)
 """The kinds of tables that the view reads."""
 
 

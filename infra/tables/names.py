@@ -30,7 +30,6 @@ class Tables(StrEnum):
     OVERRIDES = auto()
     DUPLICATES = auto()  # <dataset>/<method>
     DECISIONS = auto()
-    INHERITED_CAPTIONS = auto()
     FRAMES = auto()  # <dataset>-<level>
     CAPTIONS = auto()
     CAPTION_DECISIONS = auto()
@@ -98,7 +97,7 @@ STAGES = {
     "deduplicate": (Tables.DUPLICATES,),
     "filter_and_resample": (Tables.DECISIONS,),
     "select_frames": (Tables.FRAMES,),
-    "recaption": (Tables.INHERITED_CAPTIONS, Tables.CAPTIONS, Tables.CAPTION_DECISIONS),
+    "recaption": (Tables.CAPTIONS, Tables.CAPTION_DECISIONS),
     "build_documents": (Tables.DOCUMENTS, Tables.HELD_OUT),
     "extract_codes": TOKENIZING,
     "pack": (Tables.PACKS, Tables.COMPONENT_DECISIONS),

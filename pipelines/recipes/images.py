@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_threshold
 
 USELESS_CAPTION_RULE = "useless_caption"
-# An image without a caption passes that rule, because it may inherit one or be kept without text.
+# An image without a caption passes that rule, because it may be kept without text.
 _HAS_NO_CAPTION = "trim(coalesce(caption, '')) = ''"
 
 
@@ -191,13 +191,15 @@ class ImageRecipe(Recipe):
 
     @property
     def document_conditions(self) -> list[str]:
+        captions = [rule.expression for rule in self.caption_preferences]
+        return [*self._size_conditions(self.documents), *captions]
+
+    @property
+    def caption_preferences(self) -> tuple[Rule, ...]:
         section = self.documents
-        conditions = self._size_conditions(section)
-        caption = self.captions.operator
-        has_only_given = caption.engine == "given" and not caption.styles
-        if has_only_given and not section.has_other_text and not section.allow_no_text:
-            conditions.append(f"NOT {_HAS_NO_CAPTION}")
-        return conditions
+        if self.captions.operator.asks_model or section.has_other_text or section.allow_no_text:
+            return ()
+        return (Rule(name="no_caption", keep=f"NOT {_HAS_NO_CAPTION}"),)
 
     @property
     def code(self) -> list[Code]:

@@ -692,6 +692,11 @@ class Recipe:
         return ()
 
     @property
+    def caption_preferences(self) -> tuple[Rule, ...]:
+        """The conditions that a duplicate should meet, because it otherwise gets no text."""
+        return ()
+
+    @property
     def endpoints(self) -> tuple[Any, ...]:
         """Operators that send requests to an endpoint."""
         endpoints: list[Any] = [

@@ -75,7 +75,6 @@ class Curated(Scored):
     """The tables of a dataset up to its decisions."""
 
     decisions: TableRecord
-    inherited: TableRecord | None = None  # The captions that images get from their copies.
 
 
 @dataclass(frozen=True)

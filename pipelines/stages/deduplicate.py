@@ -23,7 +23,7 @@ def deduplicate(run: Run[Recipe], scored: Scored) -> Scored:
 
     # Each kind of deduplication adds its table to the parts, for later kinds and the rules.
     parts = scored.parts
-    rules = recipe.decide.rules
+    rules = (*recipe.decide.applied_rules, *recipe.caption_preferences)
     for kind in recipe.duplicates.kinds:
         table = DuplicatesPhase(recipe.dataset, kind, parts, recipe.duplicates, embeddings, rules)
         record = run.update(table)

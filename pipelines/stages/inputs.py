@@ -276,7 +276,7 @@ def _read_sliced_samples(part: _StoredPart, num_slices: int) -> tuple[pa.Table, 
     return rows, slices_of(rows, num_slices)
 
 
-@lru_cache(maxsize=5)  # A slice needs decisions, texts, variants, inherited captions and crops.
+@lru_cache(maxsize=4)  # A slice needs decisions, texts, variants and crops.
 def _read_cached(part: _StoredPart, columns: tuple[str, ...]) -> pa.Table:
     return part.storage.read_table(part.path, list(columns))
 
@@ -297,13 +297,6 @@ def _read_slice(storage: Storage, dataset_part: DatasetPart) -> pa.Table:
     part = _StoredPart.of(storage, dataset_part.samples, dataset_part.part)
     rows, slices = _read_sliced_samples(part, dataset_part.slices)
     return rows.filter(slices == dataset_part.slice)
-
-
-def _inherit_captions(heirs: pa.Table, rows: pa.Table) -> pa.Table:
-    """Give samples the ``caption`` that a part of the inherited captions has for them."""
-    positions = pc.index_in(rows["sample_id"], heirs["sample_id"].combine_chunks())
-    captions = pc.coalesce(heirs["caption"].take(positions), rows["caption"])
-    return rows.set_column(rows.column_names.index("caption"), "caption", captions)
 
 
 def read_kept_ids(storage: Storage, decisions: TableRecord, dataset_part: DatasetPart) -> pa.Array:
@@ -414,7 +407,6 @@ class KeptInput:
     overrides: TableRecord | None = None  # If given, its corrected captions apply.
     scores: ScoreColumns = field(default_factory=ScoreColumns)  # They are read as texts or lists.
     typed: tuple[str, ...] = ()  # The `scores` that keep their type instead, for transforms.
-    inherited: TableRecord | None = None  # If given, its captions replace missing ones.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -446,7 +438,6 @@ class KeptInput:
         versions = [part.version for part in inputs]
         versions += self.scores.versions(dataset_part)
         versions += sparse_versions(self.overrides, dataset_part.index)
-        versions += sparse_versions(self.inherited, dataset_part.index)
         return InputPart(dataset_part.origin, (*versions, *dataset_part.source.allowed_folders))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
@@ -459,11 +450,6 @@ class KeptInput:
         kept_ids = read_kept_ids(storage, self.decisions, dataset_part)
         rows = rows.filter(pc.is_in(rows["sample_id"], kept_ids))
 
-        if self.inherited is not None:
-            heirs = read_for_slice(
-                storage, dataset_part, self.inherited, dataset_part.index, "sample_id", "caption"
-            )
-            rows = _inherit_captions(heirs, rows)
         if self.captions is not None:
             rows = self._with_captions(storage, dataset_part, rows)
         rows = correct_captions(storage, self.overrides, dataset_part.index, rows)

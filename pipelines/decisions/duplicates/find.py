@@ -151,6 +151,11 @@ class Duplicates:
         settings = {"cropped": self.cropped, "semantic": self.semantic}
         return {kind: search for kind, search in settings.items() if search}
 
+    @property
+    def prefers_source(self) -> bool:
+        """Whether ``prefer`` names a source, whose rejected rows then also reject their copies."""
+        return any("source" in columns_of(expression) for expression in self.prefer)
+
     def check(self, columns: pa.Schema) -> None:
         """Check that gate, preferences and kinds fit the score columns. Raises ConfigError."""
         # The SQL expressions are wrapped in temporary rules, so that `check_rule` validates them.
@@ -183,6 +188,9 @@ class Duplicates:
         They take priority over ``prefer``. Otherwise, a rule could reject the representative, and
         the whole group would be lost although another row passes. But that loss is intended for
         the copies of a reference, and of a source that ``prefer`` names.
+
+        Rejected rows rank by the first rule that they fail. It therefore does not matter to the
+        others whether a row that is rejected before its scoring is compared.
         """
         is_reference = _reference_sql(rules)
         preferences = [is_reference] if is_reference else []
@@ -190,12 +198,16 @@ class Duplicates:
             return tuple(preferences)
 
         other_rules = [rule for rule in rules if not self.is_used_by(rule)]
-        if any("source" in columns_of(expression) for expression in self.prefer):
+        if self.prefers_source:
             other_rules = [rule for rule in other_rules if rule.columns != {"source"}]
+        conditions = [rule.keep for rule in other_rules if rule.keep]
         # The newline ends any SQL comment in the rule.
-        conditions = " AND ".join(f"({rule.keep}\n)" for rule in other_rules if rule.keep)
+        failures = (
+            f"WHEN NOT coalesce(({condition}\n), false) THEN {number}"
+            for number, condition in enumerate(conditions)
+        )
         if conditions:
-            preferences.append(f"coalesce({conditions}, false)")
+            preferences.append(f"CASE {' '.join(failures)} ELSE {len(conditions)} END")
         uses_default_preferences = self.prefer == PREFER
         if uses_default_preferences:  # Also prefer high scores in the `top` rules.
             preferences += [rule.by for rule in other_rules if rule.by]

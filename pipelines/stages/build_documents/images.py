@@ -85,7 +85,6 @@ def document_phase(
             scores=scores,
             typed=operator.transform_columns,
             overrides=curated.overrides,
-            inherited=curated.inherited,
         ),
         num_parts=len(parts),
         operators=(operator,),

@@ -36,7 +36,6 @@ from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
-from nextscale.pipelines.stages.recaption.inherited_captions import inherit_captions
 
 
 class CaptionedImages(NamedTuple):
@@ -49,7 +48,6 @@ class CaptionedImages(NamedTuple):
 
 def recaption(run: Run[ImageRecipe], kept: Curated) -> CaptionedImages:
     """Caption the kept images, and apply the rules for captions."""
-    kept = replace(kept, inherited=inherit_captions(run.recipe, kept, run.action))
     captions = run.update(caption_phase(run.recipe, kept))
     decisions = filter_captions(run, kept, captions) or kept.decisions
     return CaptionedImages(kept, captions, decisions)
@@ -104,7 +102,6 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         media=needs_images,
         scores=scores,
         overrides=curated.overrides,
-        inherited=curated.inherited,
         condition=condition,
         text_conditions=text_conditions,
         routes=routes,
@@ -114,7 +111,6 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         crops=ScoreColumns(groups=curated.contents if needs_crops else ()),
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)
-    inherited = () if curated.inherited is None else (curated.inherited,)
 
     phase = Phase(
         table=Tables.CAPTIONS.of(recipe.dataset),
@@ -124,7 +120,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         num_parts=len(parts),
         operators=(*encoders_of([caption, *scorers]), caption, *scorers),
         pool=section.pool,
-        inputs=(*curated.samples, *score_tables, *kept.duplicates, *inherited, curated.decisions),
+        inputs=(*curated.samples, *score_tables, *kept.duplicates, curated.decisions),
     )
     phase = _use_stored_embeddings(recipe, curated, phase, kept, probe)
     if not needs_images:

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import CONTENT_HASHES, PATH_HASH_PREFIX, Content
-from nextscale.infra.sql.queries import quote, scan_files
+from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
@@ -126,14 +126,3 @@ def find_near_duplicates(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
         sql = f"SELECT sample_id FROM {view} SEMI JOIN ({groups}) USING (dataset, duplicate_group)"
         members |= stored.select(sql, ids=ids)
     return frozenset(members - ids)
-
-
-def find_heirs(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
-    """Return the ids of the images that have ever inherited a caption from these samples."""
-    heirs: set[str] = set()
-    for paths, _ in (*stored.current, *stored.earlier):
-        if Tables.INHERITED_CAPTIONS.includes(paths[0]):
-            rows = scan_files(stored.storage, paths)
-            sql = f"SELECT sample_id FROM {rows} WHERE inherited_from IN (FROM ids)"
-            heirs |= stored.select(sql, ids=ids)
-    return frozenset(heirs)

@@ -25,9 +25,19 @@ from nextscale.pipelines.tools.export.formats import WRITERS
 from nextscale.pipelines.tools.export.shards import EXPORTS, HASHES, is_export_file
 from nextscale.pipelines.tools.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.tools.reports.search import index
+from nextscale.pipelines.upgrade import FORMER_TABLES
 
 NUM_NAMED = 3  # An error message lists this many object versions.
-_FOLDERS = {*Tables, "media", ANSWERS, FORMER_ANSWERS, SUMMARIES, TRACES, index.FOLDER}
+_FOLDERS = {
+    *Tables,
+    *FORMER_TABLES,
+    "media",
+    ANSWERS,
+    FORMER_ANSWERS,
+    SUMMARIES,
+    TRACES,
+    index.FOLDER,
+}
 _IN_EXPORT = re.compile(rf"{EXPORTS}/[^/]+-(?:{'|'.join(WRITERS)})/(.+)")
 _LEASE = re.compile(rf"{LEASES}/[^/]+/([0-9a-f]{{12}}|lease)\.json")  # A run leaves thousands.
 

@@ -24,7 +24,6 @@ from nextscale.pipelines.tools.workspace.forget.condition import Matches, match_
 from nextscale.pipelines.tools.workspace.forget.copies import (
     Holding,
     find_contents,
-    find_heirs,
     find_holders,
     find_near_duplicates,
     present_contents,
@@ -116,7 +115,7 @@ class _Reach(NamedTuple):
 
     contents: set[Content]
     blocked: frozenset[str]  # The samples that no later run may add.
-    # The samples that only had the content or a caption earlier. Their rows are removed, because
+    # The samples that only had the content earlier. Their rows are removed, because
     # older files still have it, but the next run adds them again.
     cleared: frozenset[str]
     related: frozenset[str]  # The samples that stay although they share a file with a removed one.
@@ -320,7 +319,7 @@ def _follow_contents(
     return _Reach(
         contents=contents | videos,
         blocked=blocked | video_ids,
-        cleared=(removed | find_heirs(stored, removed)) - blocked - video_ids,
+        cleared=removed - blocked - video_ids,
         related=frozenset(holder.sample_id for holder in sharing),
     )
 

@@ -47,7 +47,7 @@ def folder(tmp_path, monkeypatch):
     ids=["keep", "top"],
 )
 @pytest.mark.promise
-def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
+def test_a_copy_with_a_caption_only_replaces_its_original_if_it_passes_all_rules(gate, rule):
     # The first copy is too small, the second fails the judge's rule, and the third passes.
     copies = [(96, WRONG), (192, WRONG), (192, RIGHT)]
     # Each original has 256 pixels and no caption. Its smaller copy has a caption.
@@ -65,9 +65,8 @@ def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
     )
     export(photos)
 
-    # Only the third original, 2.png, inherits a caption.
     assert exported_texts() == [RIGHT]
-    assert select("SELECT key FROM inherited_captions JOIN samples USING (sample_id)") == ["2.png"]
+    assert select("SELECT key FROM results WHERE status = 'kept'") == ["2_copy.png"]
 
 
 def test_operators_score_the_corrected_caption_of_their_own_dataset():

@@ -4,14 +4,12 @@ from pathlib import Path
 
 import av
 import numpy as np
-import pyarrow.parquet as pq
 import pytest
 from PIL import Image, ImageDraw, ImageFont, ImageOps
 from skimage import data
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.pipelines.run import check
 from nextscale.pipelines.tools.commands.cli import main
 from tests.image_copies import draw_chart, draw_shirt, random_crop, scale
@@ -71,7 +69,7 @@ def test_originals_win_against_larger_but_worse_copies(run_starter):
 
     # The cat's larger copy is an enlarged thumbnail.
     cat = Image.fromarray(data.chelsea())
-    save("cat", cat)
+    save("cat", cat, CAT)
     save("cat_from_thumbnail", scale(cat.reduce(3), 3.3), CAT)
 
     # The motorcycle's larger copy is covered with watermarks.
@@ -85,7 +83,6 @@ def test_originals_win_against_larger_but_worse_copies(run_starter):
             draw.text((x, y), "example stock", (255, 255, 255, 150), ImageFont.load_default(30))
     save("motorcycle_watermark", watermarked, caption)
 
-    # The cat has no caption, so it inherits the caption of its copy.
     expected = {"cat.jpg": [CAT], "cup.jpg": [CUP], "motorcycle.jpg": [caption]}
     assert texts_of(run_starter()) == expected
 
@@ -115,42 +112,19 @@ def test_charts_and_colour_variants_are_not_copies(run_starter):
     assert nextscale.connect(run_starter()).sql(sql).fetchall() == [(False,)] * 6
 
 
-def test_an_inherited_caption_follows_growth_edits_and_forget(curate_here):
+@pytest.mark.parametrize("allow_no_text", [False, True])
+def test_a_copy_wins_by_its_caption_only_if_documents_need_one(allow_no_text, curate_here):
     Path("images.yaml").write_text(BUNDLED_MODEL)
-    recipe = nextscale.load_recipe("images.yaml")
-
-    def update():
-        curate_here(recipe)
-        return texts_of(recipe)
-
+    recipe = nextscale.load_recipe("images.yaml", {"documents.allow_no_text": allow_no_text})
     cat = Image.fromarray(data.chelsea())
-    cup = Image.fromarray(data.coffee())
-    # A caption that a rule rejects is not inherited.
-    save("cup", cup)
-    save("cup_spam", scale(cup, 0.5), "Buy it now.", folder="other")
-    save("cat_crop", random_crop(cat, np.random.default_rng(0)), "A cat.", folder="other")
-    assert update() == {"cat_crop.jpg": ["A cat."], "cup.jpg": []}
-
-    # The original replaces its crop, and inherits the crop's caption until it has its own.
     save("cat", cat)
-    save("cup_crop", random_crop(cup, np.random.default_rng(0)))
-    assert update() == {"cat.jpg": ["A cat."], "cup.jpg": []}
-    Path("other/cat_crop.txt").write_text(CAT)
-    assert update() == {"cat.jpg": [CAT], "cup.jpg": []}
+    save("cat_crop", random_crop(cat, np.random.default_rng(0)), "A cat.", folder="other")
+    curate_here(recipe)
+    assert texts_of(recipe) == ({"cat.jpg": []} if allow_no_text else {"cat_crop.jpg": ["A cat."]})
+
     Path("data/cat.txt").write_text("My own cat.")
-    assert update() == {"cat.jpg": ["My own cat."], "cup.jpg": []}
-
-    def files_with_caption():
-        paths = [path for path in Path("workspace").rglob("*") if path.suffix in PARQUET_SUFFIXES]
-        return [path for path in paths if CAT in str(pq.read_table(path).to_pylist())]
-
-    # Forgetting the crop also removes its caption from older documents.
-    assert any("documents" in path.parts for path in files_with_caption())
-    where = "key IN ('cat_crop.jpg', 'cup.jpg')"
-    options = ["--where", where, "--keep-copies", "--yes", "--verify"]
-    assert main(["forget", "images.yaml", *options]) == 0
-    assert files_with_caption() == []
-    assert update() == {"cat.jpg": ["My own cat."], "cup_crop.jpg": []}
+    curate_here(recipe)
+    assert texts_of(recipe) == {"cat.jpg": ["My own cat."]}
 
 
 @pytest.mark.parametrize(
@@ -161,19 +135,3 @@ def test_a_missing_operator_is_named(used, missing):
     changes = {"scores.all.operators": ["perceptual_hash", used]}
     with pytest.raises(ConfigError, match=f"duplicates.cropped compares .* add `{missing}`"):
         check(nextscale.load_recipe("images.yaml", changes))
-
-
-@pytest.mark.parametrize("line", ["small.jpg,drop", "small.jpg,keep,A corrected caption."])
-def test_a_caption_that_a_person_has_rejected_is_not_inherited(line, curate_here):
-    cat = Image.fromarray(data.chelsea())
-    save("large", cat)
-    save("small", cat.reduce(2), CUP, folder="other")
-    Path("images.yaml").write_text(BUNDLED_MODEL + "overrides: overrides.csv")
-    recipe = nextscale.load_recipe("images.yaml")
-
-    # The large image inherits the caption `CUP` of its small copy, unless an override drops the
-    # copy or corrects this caption.
-    for overrides, is_inherited in (("", True), (line, False)):
-        Path("overrides.csv").write_text(overrides)
-        curate_here(recipe)
-        assert (CUP in str(texts_of(recipe))) == is_inherited

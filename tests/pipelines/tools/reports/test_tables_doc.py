@@ -19,7 +19,6 @@ from nextscale.infra.schema import (
     FEATURES,
     FILTERS,
     HELD_OUT,
-    INHERITED_CAPTIONS,
     TRAININGS,
 )
 from nextscale.infra.sql import catalog
@@ -108,7 +107,6 @@ def write_small_tables(storage: Storage) -> None:
         "shots/some": score_schema((Shots(),)),
         "filters/mixed/good": FILTERS,
         "held_out/mixed": HELD_OUT,
-        "inherited_captions/mixed": INHERITED_CAPTIONS,
         "held_out/mixture-all": HELD_OUT,
         "component_decisions/all-photos": DECISIONS,
         "reference_texts/mixed-quote": pa.schema([("name", pa.string())]),
