@@ -22,7 +22,7 @@ from nextscale.infra.sql.catalog_file import CATALOG, write_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, versions
 from nextscale.infra.tables.accounting import Account, charge_to
-from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table, stage_of
+from nextscale.infra.tables.names import Tables, stage_of
 from nextscale.infra.tables.records import TableRecord, hide_table
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines import conversations, edits, images, texts, videos, web_pages
@@ -32,6 +32,7 @@ from nextscale.pipelines.checks.expensive_results import log_upgrades, protect_r
 from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.checks.replaced_results import protect_paid_results
 from nextscale.pipelines.checks.small_images import describe_small_images
+from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, DryRun
@@ -48,9 +49,8 @@ from nextscale.pipelines.stages.context import STEPS, Run, SourcesChangedError, 
 from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
 )
-from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent
 from nextscale.pipelines.stages.train.train import train_config, train_packs
-from nextscale.pipelines.summary.funnel import funnel, packs_of
+from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.summary.result import RunResult
 from nextscale.pipelines.summary.subset import save_summary
@@ -135,17 +135,16 @@ def update_recipe(
     *,
     yes: bool,
     name: str = "",
-    components: Sequence[PackComponent] | None = None,
+    select_documents: Callable[[Phase], Phase] | None = None,
 ) -> dict[str, TableRecord]:
     """Check a recipe, update the tables of its steps, and return their records by table name.
 
-    ``components`` is as in `Run`. The other arguments and the errors are those of `run`.
+    ``select_documents`` is as in `Run`. The other arguments and the errors are those of `run`.
     """
     plan = check(recipe, with_tokens="tokenize" in steps)
     train_config(recipe)  # Report mistakes in the `train` section before any work starts.
     _check_level(recipe, plan, steps)
     log_upgrades(recipe.storage, plan.outdated)
-    _warn_about_skewed_packs(recipe, name)
     if not yes:
         protect_results(recipe.storage, plan.outdated)
 
@@ -155,7 +154,13 @@ def update_recipe(
     with open_run(recipe, name, ray_address, num_cpus, planned) as confirm_lease:
         # Wait until the workers fit into the cluster, and prepare their models.
         require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
-        start = Run(recipe, listings=plan.listings, steps=steps, name=name, components=components)
+        start = Run(
+            recipe,
+            listings=plan.listings,
+            steps=steps,
+            name=name,
+            select_documents=select_documents,
+        )
         tables = _update_tables(start, confirm_lease, yes=yes)
     versions.remove_expired(recipe.storage, [*tables, Tables.OUTCOMES.of(recipe.dataset)])
     return tables
@@ -191,22 +196,6 @@ def _check_level(recipe: Recipe, plan: RunPlan, steps: Sequence[Step]) -> None:
         raise ConfigError(f"{problem}. If other images are larger, run `nextscale curate` first")
     if problem:
         logger.warning(f"  warning: {problem}")
-
-
-def _warn_about_skewed_packs(recipe: Recipe, name: str) -> None:
-    """Name the packs of version 0.1 in which inversion has followed the resampling."""
-    if not recipe.shared_draw_skews_tasks:
-        return
-    for packs in packs_of(recipe.storage, recipe.dataset):
-        if packs.metadata.get(HAS_FACTS) or packs.table.endswith(VALIDATION_SUFFIX):
-            continue
-        fix = "pack its mixture again"
-        if packs.metadata["components"][0]["name"] == parse_table(packs.table).name:
-            fix = f"run `nextscale pack {name or 'RECIPE'} pack.mode=rebuild`"
-        logger.warning(
-            f"  warning: {packs.table} is from nextscale 0.1, which gave too many i2t documents to "
-            f"the topics that resampling has reduced: {fix}"
-        )
 
 
 def _update_tables(

@@ -10,6 +10,7 @@ import logging
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import asdict, replace
 from typing import Any
 
 import pyarrow as pa
@@ -30,7 +31,7 @@ from nextscale.infra.tables.answer_files import (
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.record_format import FORMAT, read_workspace_format
-from nextscale.infra.tables.records import TableRecord, load_operators, load_versions
+from nextscale.infra.tables.records import RowFilter, TableRecord, load_operators, load_versions
 from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -40,6 +41,7 @@ logger = logging.getLogger(__name__)
 FORMER_TABLES = ("inherited_captions",)
 """The kinds of tables that only earlier formats have. Takedowns would not reach their rows."""
 TASK_BYTES = 64 << 20  # A task converts this many bytes of answers at once.
+_ONLY_NEEDED = " as far as mixtures need them"  # Format 8 appended this to a filter's text.
 _GENERATORS = {class_.__name__: class_ for class_ in (GenerateImages, GenerateEdits)}
 
 
@@ -75,6 +77,7 @@ def _upgrade(storage: Storage) -> None:
         # An earlier version computes these tables again if the upgrade ends here.
         for kind in FORMER_TABLES:
             _remove_own_files(storage, kind)
+        _mark_needed_documents(storage)
         _mark_records(storage)  # From here on, earlier versions refuse the workspace.
 
     sizes = _list_own_files(storage, FORMER_ANSWERS)
@@ -100,6 +103,17 @@ def _remove_own_files(storage: Storage, folder: str) -> None:
         for path, _, _ in os.walk(storage.path(folder), topdown=False):
             with suppress(OSError):  # The folder has files of the user.
                 os.rmdir(path)
+
+
+def _mark_needed_documents(storage: Storage) -> None:
+    """Give the documents that mixtures have selected the field that replaces `_ONLY_NEEDED`."""
+    for dataset in storage.names(Tables.DOCUMENTS):
+        for path, record in load_versions(storage, Tables.DOCUMENTS.of(dataset)).items():
+            former_filter = record.row_filter.identity
+            if former_filter.endswith(_ONLY_NEEDED):
+                tasks = former_filter.removesuffix(_ONLY_NEEDED)
+                row_filter = RowFilter(tasks=tasks, only_needed=True)
+                storage.write_json(path, asdict(replace(record, row_filter=row_filter)))
 
 
 def _mark_records(storage: Storage) -> None:

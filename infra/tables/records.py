@@ -9,7 +9,7 @@ a part that was recomputed with the same content leaves later tables up to date.
     identity     an operator  what its fields do not show, such as the content of its weights
     row_spec     a table      its operators, with `version`, `identity` and non-default parameters
     settings     a table      its `row_spec` and the settings of all earlier tables, but no data
-    fingerprint  a part       the `row_spec`, the gate, and the versions of the parts that it reads
+    fingerprint  a part       the `row_spec`, the `RowFilter`, and the versions of its input parts
     version      a part       its content
 
 Device, batch size and pool are not hashed, so tuning them never repeats work. A new parameter with
@@ -57,8 +57,27 @@ LACKS_ROWS = "lacks_rows"
 
 The table is then outdated, even if its inputs return to the versions that it was computed from.
 """
-ONLY_NEEDED = " as far as mixtures need them"
-"""The `TableRecord.row_filter` of documents ends like this if they lack kept samples."""
+
+
+@dataclass(frozen=True)
+class RowFilter:
+    """The rows that a recipe asks a table for. The default asks for all rows of its input.
+
+    Each filter has its own version of the table, with exactly these rows, so a reader never depends
+    on what others have asked for. The versions share their results (see `engine.job`).
+    """
+
+    gate: str = ""  # An SQL condition that the rows meet, with the version of its evaluation.
+    tasks: str = ""  # The settings that decide the task of each document, and thus its id.
+    only_needed: bool = False  # Whether it lacks the documents that no mixture has needed.
+
+    @property
+    def identity(self) -> str:
+        """A text for fingerprints, which is empty for the default."""
+        return f"{self.gate}{self.tasks}{'|only_needed' if self.only_needed else ''}"
+
+
+ALL_ROWS = RowFilter()
 
 
 @dataclass(frozen=True)
@@ -85,7 +104,7 @@ class TableRecord:
     metadata: dict[str, Any] = field(default_factory=dict)
     inputs: dict[str, str] = field(default_factory=dict)  # The `settings` of all earlier tables.
     format: int = FORMAT
-    row_filter: str | None = None  # The gate that has selected the rows.
+    row_filter: RowFilter = ALL_ROWS
 
     @property
     def num_rows(self) -> int:
@@ -95,14 +114,9 @@ class TableRecord:
     def num_failed(self) -> int:
         return sum(part.num_failed for part in self.parts)
 
-    @property
-    def has_only_needed(self) -> bool:
-        """Whether the table only has the documents that mixtures have needed."""
-        return (self.row_filter or "").endswith(ONLY_NEEDED)
-
     def require_all_documents(self) -> None:
-        """Raise ConfigError if the table `has_only_needed` documents."""
-        if self.has_only_needed:
+        """Raise ConfigError if the table only has the documents that mixtures have needed."""
+        if self.row_filter.only_needed:
             raise ConfigError(f"{self.table} only has what mixtures need: run `nextscale curate`")
 
     @cached_property
@@ -114,8 +128,7 @@ class TableRecord:
     def settings(self) -> str:
         """Digest of the parameters of this table and of all tables that it depends on."""
         input_settings = [f"{table}={settings}" for table, settings in sorted(self.inputs.items())]
-        filters = [self.row_filter] if self.row_filter else []
-        return digest(self.row_spec, *input_settings, *filters)
+        return digest(self.row_spec, *input_settings, *filter(None, [self.row_filter.identity]))
 
     def has_other_settings(self, earlier: "TableRecord") -> bool:
         """Return whether this table was computed from a differently configured version of an input.
@@ -254,8 +267,11 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
     # An unknown format must raise. After a None, the caller would overwrite the table.
     check_record_format(storage, raw)
     parts = tuple(_from_json(Part, part) for part in raw["parts"])
-    # All supported formats have the same records. A copy must not bring an earlier format back.
-    return _from_json(TableRecord, raw | {"parts": parts, "format": FORMAT})
+    rows = raw.get("row_filter") or {}
+    # Earlier formats store a filter as its `identity`. A copy must not bring their format back.
+    row_filter = RowFilter(gate=rows) if isinstance(rows, str) else _from_json(RowFilter, rows)
+    current = {"parts": parts, "format": FORMAT, "row_filter": row_filter}
+    return _from_json(TableRecord, raw | current)
 
 
 def _from_json(class_: type[Any], values: Mapping[str, Any]) -> Any:

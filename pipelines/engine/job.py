@@ -3,6 +3,9 @@
 Previous rows are looked up by the *origin* of their part, the stable name of the source part from
 which it derives. A sample can move to another part when its source changes. Records log such moves,
 so reusable rows are also looked up in the logged parts.
+
+Recipes that ask a table for different rows have their own versions of it. A row that the previous
+version lacks is looked up in these *other versions*, so that no row is computed twice.
 """
 
 from collections import defaultdict
@@ -20,15 +23,7 @@ from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of, origin_prefixes
-from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
-from nextscale.infra.tables.records import (
-    ONLY_NEEDED,
-    Part,
-    TableRecord,
-    lineage,
-    load_record,
-    load_variants,
-)
+from nextscale.infra.tables.records import Part, TableRecord, load_record, load_variants
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Retry
@@ -48,7 +43,7 @@ REMOTE_READ_THREADS = 16  # How many unit files are read from an object store at
 
 class _OldParts(NamedTuple):
     candidates: Sequence[int]
-    slices: list[int]
+    further: list[int]
 
 
 @dataclass(frozen=True)
@@ -65,6 +60,8 @@ class Job:
     unit_folders: frozenset[str] = frozenset()  # The paths in ``_units`` when the run started.
     # A name for the files of `unit_inputs`, which only this run may read, or "" for none.
     inputs_name: str = ""
+    # The parts of the other versions with the same operators, without those of `previous`.
+    other_parts: tuple[Part, ...] = ()
 
     def __getstate__(self) -> dict[str, Any]:
         """Include the values that need all parts, so that no worker has to compute them."""
@@ -75,17 +72,36 @@ class Job:
         """Whether loading rows waits for a network."""
         return not self.storage.is_local or self.phase.input.is_remote
 
+    def old_part(self, number: int) -> Part:
+        """Return a part of the previous version. Higher numbers continue with `other_parts`."""
+        assert self.previous is not None
+        num_own = len(self.previous.parts)
+        return (
+            self.previous.parts[number] if number < num_own else self.other_parts[number - num_own]
+        )
+
+    def old_path(self, number: int) -> str:
+        """Return the path of an `old_part`, relative to the workspace."""
+        return f"{self.phase.table}/{self.old_part(number).file}"
+
     @cached_property
     def _old_parts(self) -> tuple[_OldParts, ...]:
-        """The results of `old_parts` and `old_slices` for all parts, if there is an old version."""
+        """The results of `old_parts` and `further_parts` for all parts."""
         if self.previous is None:
             return ()
-        by_prefix = defaultdict(list)
-        for number, part in enumerate(self.previous.parts):
-            for name in dict.fromkeys((part.origin, *origin_prefixes(part.origin))):
-                by_prefix[name].append(number)
-        origins = (self.phase.input.part(number).origin for number in range(self.phase.num_parts))
-        return tuple(self._find_old_parts(origin, by_prefix) for origin in origins)
+        own = _number_by_prefix(self.previous.parts, start=0)
+        others = _number_by_prefix(self.other_parts, start=len(self.previous.parts))
+        all_moves = moves_of(*self.phase.inputs) if others else []
+
+        found = []
+        for number in range(self.phase.num_parts):
+            origin = self.phase.input.part(number).origin
+            candidates, slices = self._find_old_parts(origin, own)
+            source_part, _, _ = origin_prefixes(origin)
+            origins = (source_part, *earlier_origins(all_moves, source_part))
+            further = [*slices, *(old for name in origins for old in others.get(name, ()))]
+            found.append(_OldParts(candidates, further))
+        return tuple(found)
 
     def _find_old_parts(self, origin: str, by_prefix: Mapping[str, list[int]]) -> _OldParts:
         """Look a part up among the old parts' numbers, by their origins and their prefixes."""
@@ -118,15 +134,17 @@ class Job:
         """
         return list(self._old_parts[number].candidates) if self.previous else []
 
-    def old_slices(self, number: int) -> list[int]:
-        """Return the numbers of all previous slices of the source part of part ``number``."""
-        return self._old_parts[number].slices if self.previous else []
+    def further_parts(self, number: int) -> list[int]:
+        """Return the numbers of the parts that may have the rows which the `old_parts` lack.
+
+        These are all slices of the same source part, in the previous and in the other versions.
+        """
+        return self._old_parts[number].further if self.previous else []
 
     def current(self, number: int) -> Part | None:
         """Return the stored part ``number`` if it is up to date, and otherwise None."""
         for old in self.old_parts(number):
-            assert self.previous is not None
-            part = self.previous.parts[old]
+            part = self.old_part(old)
             if part.fingerprint == self.phase.part_fingerprint(number):
                 return part
         return None
@@ -156,9 +174,8 @@ class Job:
 
         Its name covers the previous version and precomputed rows, which determine what is missing.
         """
-        previous_parts = self.previous.parts if self.previous else ()
-        old_parts = dict.fromkeys([*self.old_parts(number), *self.old_slices(number)])
-        old_versions = [previous_parts[old].version for old in old_parts]
+        old_parts = dict.fromkeys([*self.old_parts(number), *self.further_parts(number)])
+        old_versions = [self.old_part(old).version for old in old_parts]
         stem = self.file(number).removeprefix(f"{PARTS}/").removesuffix(SUFFIX)
         available = digest(*old_versions, *self.precomputed_folders(number))
         return f"{self.phase.table}/_units/{stem}-{available[:8]}"
@@ -219,8 +236,7 @@ class Job:
         schema = pa.schema([*fields, ("part", pa.int32()), ("row", pa.int32())])
         tables = [schema.empty_table()]
         for part in parts:
-            assert self.previous is not None
-            path = self.previous.path(part)
+            path = self.old_path(part)
             if "error" in self.phase.schema.names:
                 rows = self.storage.read_table(path, [self.phase.key, "error"])
             else:
@@ -267,10 +283,9 @@ class Job:
         schema = pa.schema([field.remove_metadata() for field in self.phase.schema])
         tables = [pa.schema([*schema, *ROW_INPUTS]).empty_table()]
         for part in pc.unique(old["part"]).to_pylist():
-            assert self.previous is not None
             selected = old.filter(pc.equal(old["part"], part)).sort_by("row")
-            path = self.previous.path(part)
-            if len(selected) == self.previous.parts[part].num_rows:
+            path = self.old_path(part)
+            if len(selected) == self.old_part(part).num_rows:
                 rows = self.storage.read_table(path, names)
             else:
                 rows = self.storage.read_rows(path, selected["row"].to_pylist())
@@ -284,16 +299,28 @@ class Job:
     def keep(self, number: int) -> Part:
         """Return a part that points to its unchanged previous file, but has the new fingerprint."""
         [old] = self.old_parts(number)
-        assert self.previous is not None
-        part = self.previous.parts[old]
+        part = self.old_part(old)
         origin = self.phase.input.part(number).origin
         return replace(part, origin=origin, fingerprint=self.phase.part_fingerprint(number))
+
+
+def _number_by_prefix(parts: Sequence[Part], start: int) -> dict[str, list[int]]:
+    """Return the numbers of parts, counted from ``start``, by their origins and their prefixes."""
+    by_prefix = defaultdict(list)
+    for number, part in enumerate(parts, start):
+        for name in dict.fromkeys((part.origin, *origin_prefixes(part.origin))):
+            by_prefix[name].append(number)
+    return by_prefix
 
 
 def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> Job:
     """Return the job for a phase. It builds on the stored table if the operators are unchanged."""
     units = f"{phase.table}/_units"
-    previous = reusable_record(storage, phase)
+    versions = _list_reusable(storage, phase)
+    previous = next(iter(versions), None)
+    other_parts = {part.file: part for record in versions[1:] for part in record.parts}
+    for part in previous.parts if previous else ():
+        other_parts.pop(part.file, None)
     if retry is None and previous is not None and HAS_PENDING in previous.metadata:
         retry = PENDING
     return Job(
@@ -303,49 +330,26 @@ def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> 
         retry,
         followers=tuple(make_job(storage, follower.phase) for follower in phase.followers),
         unit_folders=frozenset(f"{units}/{name}" for name in storage.names(units)),
+        other_parts=tuple(other_parts.values()),
     )
 
 
 def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
-    """Return the stored table if it was computed by the phase's operators, and otherwise None.
-
-    A new gate starts from the variant with the most rows, so that a stricter gate loses no work.
-    """
-    old = stored(storage, phase)
-    if old is None:
-        return None
-    candidates = [old, *_load_twin(storage, phase)]
-    # If the filter only adds to the latest one, as for corrected captions, no rows are missing.
-    has_all_rows = (phase.row_filter or "").startswith(old.row_filter or "")
-    if old.row_filter != phase.row_filter and not (has_all_rows and old.row_spec == phase.row_spec):
-        candidates += load_variants(storage, phase.table)
-    reusable = [
-        record
-        for record in candidates
-        if (record.row_spec, record.key) == (phase.row_spec, phase.key)
-    ]
-    return max(reusable, key=lambda record: record.num_rows, default=None)
+    """Return the version on which a phase builds, or None if its operators have computed none."""
+    return next(iter(_list_reusable(storage, phase)), None)
 
 
-def _load_twin(storage: Storage, phase: PhaseSpec) -> list[TableRecord]:
-    """Return the variant of documents or tokens that only differs by `ONLY_NEEDED`, if any."""
-
-    def toggle(table: str, row_filter: str | None) -> str | None:
-        if not Tables.DOCUMENTS.includes(table):
-            return row_filter
-        if row_filter and row_filter.endswith(ONLY_NEEDED):
-            return row_filter.removesuffix(ONLY_NEEDED) or None
-        return f"{row_filter or ''}{ONLY_NEEDED}"
-
-    if parse_table(phase.table).kind not in (Tables.DOCUMENTS, *TOKENIZING):
+def _list_reusable(storage: Storage, phase: PhaseSpec) -> list[TableRecord]:
+    """Return the versions that the phase's operators have computed, starting with its own."""
+    own = stored(storage, phase)
+    if own is None:
         return []
-    inputs = (replace(old, row_filter=toggle(old.table, old.row_filter)) for old in phase.inputs)
-    row_filter = toggle(phase.table, phase.row_filter)
-    planned = TableRecord(
-        phase.table, "", phase.row_spec, "", (), {}, lineage(inputs), row_filter=row_filter
-    )
-    twin = load_record(storage, phase.table, planned.settings)
-    return [twin] if twin is not None and twin.settings == planned.settings else []
+    versions = [own, load_record(storage, phase.table), *load_variants(storage, phase.table)]
+    by_settings: dict[str, TableRecord] = {}
+    for record in versions:
+        if record and (record.row_spec, record.key) == (phase.row_spec, phase.key):
+            by_settings.setdefault(record.settings, record)  # A later one may be an outdated copy.
+    return list(by_settings.values())
 
 
 def is_finished(path: str, existing: set[str]) -> bool:

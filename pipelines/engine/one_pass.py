@@ -135,13 +135,14 @@ class FollowerWorker:
         job = self.job
         key = job.phase.key
         if self._stored is None or self._stored[0] != part:
-            self._stored = part, job.old_rows(job.old_parts(part))
+            self._stored = part, job.old_rows({*job.old_parts(part), *job.further_parts(part)})
         _, stored = self._stored
 
         digests = content_digests(loaded, job.read_columns(loaded))
         stored = stored.filter(pc.is_in(stored[key], loaded[key].combine_chunks()))
-        positions = pc.index_in(loaded[key], stored[key].combine_chunks())
-        is_outdated = pc.not_equal(stored[CONTENT_DIGEST].take(positions), digests).fill_null(True)
+        results = set(zip(stored[key].to_pylist(), stored[CONTENT_DIGEST].to_pylist(), strict=True))
+        inputs = zip(loaded[key].to_pylist(), digests.to_pylist(), strict=True)
+        is_outdated = pa.array([row not in results for row in inputs], pa.bool_())
         is_selected = pc.and_(is_outdated, pc.is_null(scored["error"]))
         if self.gate is not None:
             is_selected = pc.and_(is_selected, self.gate(scored))

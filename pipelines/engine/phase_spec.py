@@ -15,7 +15,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CHOICES, CORRECTED, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import ALL_ROWS, RowFilter, TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry
@@ -39,9 +39,9 @@ class InputPart(NamedTuple):
     origin: str
     versions: tuple[str, ...]  # The content digests of the stored parts that the `Input` reads.
 
-    def fingerprint(self, row_spec: str, row_filter: str | None = None) -> str:
+    def fingerprint(self, row_spec: str, row_filter: RowFilter = ALL_ROWS) -> str:
         """Return the fingerprint of the part that a phase computes from this input."""
-        return digest(row_spec, row_filter or "", self.origin, *self.versions)
+        return digest(row_spec, row_filter.identity, self.origin, *self.versions)
 
 
 class Input(Protocol):
@@ -91,7 +91,7 @@ class PhaseSpec:
     pool: Pool
     inputs: tuple[TableRecord, ...]  # The tables that `input` reads.
     spec: Mapping[str, Any] = field(default_factory=dict)  # Other settings that affect the values.
-    row_filter: str | None = None  # An SQL condition that selects the rows to process.
+    row_filter: RowFilter = ALL_ROWS  # Describes the rows that `input` selects.
     metadata: dict[str, Any] = field(default_factory=dict)  # This is stored in the table's record.
     # A hook that runs in the driver before work starts, unless the table is up to date.
     prepare: Callable[[Storage, "PhaseSpec", Retry | None], None] | None = None

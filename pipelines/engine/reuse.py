@@ -44,14 +44,14 @@ def split_part(job: Job, number: int) -> Split:
     old = job.old_rows(job.old_parts(number))
     if job.phase.key not in rows.column_names:  # The input lists files, whose samples have no ids.
         return _split_files(job, rows, old)
-    old = _add_moved_rows(job, number, rows, old)
-    split = _split_rows(job, rows, old)
+    rows = rows.append_column(INPUT_DIGEST, input_digests(rows, job.listed_columns(rows)))
+    split = _split_rows(job, rows, _add_further_rows(job, number, rows, old))
     return _set_precomputed_aside(job, number, split)
 
 
 def split_for_writing(job: Job, number: int) -> Split:
     """Return `split_part` for a part whose units are computed. Its ``rows`` may be left out."""
-    if job.old_parts(number) or job.precomputed_folders(number):
+    if job.old_parts(number) or job.further_parts(number) or job.precomputed_folders(number):
         return split_part(job, number)
     # Nothing can be reused, so the inputs need not be read again.
     return Split(
@@ -73,27 +73,37 @@ def keeps_file(job: Job, number: int, split: Split) -> bool:
     )
 
 
-def _add_moved_rows(job: Job, number: int, rows: pa.Table, old: pa.Table) -> pa.Table:
-    """Add the previous versions of input rows that were in other slices of the part.
+def _add_further_rows(job: Job, number: int, rows: pa.Table, old: pa.Table) -> pa.Table:
+    """Add the rows of `Job.further_parts` for the input rows that ``old`` has no result for.
 
-    An image changes its slice if its place in the source changes, as in a rewritten tar.
+    Another recipe may have computed them. An image also changes its slice if its place in the
+    source changes, as in a rewritten tar. The first row of the result with a key is its best one.
     """
-    slices = job.old_slices(number)
-    if job.previous is None or set(slices) <= set(job.old_parts(number)):
+    further = job.further_parts(number)
+    if set(further) <= set(job.old_parts(number)):
         return old
     key = job.phase.key
-    missing = rows[key].filter(pc.invert(pc.is_in(rows[key], old[key].combine_chunks())))
+    missing = rows.filter(pc.invert(_has_same_input(rows, old, key)))
     if not len(missing):
         return old
-    parts = tuple((index, job.previous.parts[index]) for index in slices)
-    all_rows = _read_old_slices(_OldSlices(job.storage.path(job.phase.table), parts, job))
-    moved = all_rows.filter(pc.is_in(all_rows[key], missing.combine_chunks()))
-    return pa.concat_tables([old, moved]).combine_chunks()
+    parts = tuple((index, job.old_part(index)) for index in further)
+    found = _read_further_parts(_FurtherParts(job.storage.path(job.phase.table), parts, job))
+    found = found.filter(pc.is_in(found[key], missing[key].combine_chunks()))
+    # A row whose input looks changed may still have the same content, which a worker finds out.
+    is_unchanged = _has_same_input(found, missing, key)
+    tables = [found.filter(is_unchanged), old, found.filter(pc.invert(is_unchanged))]
+    return pa.concat_tables(tables).combine_chunks()
+
+
+def _has_same_input(rows: pa.Table, others: pa.Table, key: str) -> pa.ChunkedArray:
+    """Return for each row whether the first of ``others`` with its key has its `INPUT_DIGEST`."""
+    digests = others[INPUT_DIGEST].take(pc.index_in(rows[key], others[key].combine_chunks()))
+    return pc.equal(digests, rows[INPUT_DIGEST]).fill_null(False)
 
 
 @dataclass(frozen=True)
-class _OldSlices:
-    """The previous slices of a source part with their numbers, as the key of a cache."""
+class _FurtherParts:
+    """A result of `Job.further_parts` with the parts themselves, as the key of a cache."""
 
     table: str
     parts: tuple[tuple[int, Part], ...]
@@ -101,21 +111,18 @@ class _OldSlices:
 
 
 @lru_cache(maxsize=1)
-def _read_old_slices(slices: _OldSlices) -> pa.Table:
+def _read_further_parts(further: _FurtherParts) -> pa.Table:
     """Return `Job.old_rows` once for all slices, each of which gains rows if a rule is relaxed."""
-    return slices.job.old_rows(index for index, _ in slices.parts)
+    return further.job.old_rows(index for index, _ in further.parts)
 
 
 def _split_rows(job: Job, rows: pa.Table, old: pa.Table) -> Split:
     """Reuse each ``old`` row that has the key and digest of an input row, unless it is retried."""
     key = job.phase.key
-    rows = rows.append_column(INPUT_DIGEST, input_digests(rows, job.listed_columns(rows)))
     old_index = pc.index_in(rows[key], old[key].combine_chunks())  # This is null for new rows.
     is_retried = _find_retried_rows(job, rows, old, old_index)
 
-    old_digests = old[INPUT_DIGEST].take(old_index)
-    is_unchanged = pc.fill_null(pc.equal(old_digests, rows[INPUT_DIGEST]), False)
-    is_reused = pc.and_(is_unchanged, pc.invert(is_retried))
+    is_reused = pc.and_(_has_same_input(rows, old, key), pc.invert(is_retried))
     is_old_row_reused = np.zeros(len(old), np.bool_)
     is_old_row_reused[old_index.filter(is_reused).to_numpy()] = True
 
@@ -176,9 +183,8 @@ def _split_files(job: Job, files: pa.Table, old: pa.Table) -> Split:
 
 def _retry_mask(job: Job, old: pa.Table) -> pa.ChunkedArray:
     """Return which previous rows have failed and are retried."""
-    if job.retry is None:
-        return pa.chunked_array([pa.repeat(False, len(old))])
-    return pc.or_(job.retry.mask(old["error"]), PENDING.mask(old["error"]))
+    is_pending = PENDING.mask(old["error"])
+    return is_pending if job.retry is None else pc.or_(job.retry.mask(old["error"]), is_pending)
 
 
 @dataclass(frozen=True)

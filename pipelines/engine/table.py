@@ -25,6 +25,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import Lease, hold
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import (
+    ALL_ROWS,
     LACKS_ROWS,
     TableRecord,
     lineage,
@@ -123,7 +124,7 @@ def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
         key="",
         parts=(),
         inputs=lineage(table.inputs),
-        row_filter=table.row_filter if isinstance(table, PhaseSpec) else None,
+        row_filter=table.row_filter if isinstance(table, PhaseSpec) else ALL_ROWS,
     )
     return load_record(storage, table.table, planned.settings)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ from nextscale.pipelines.engine.table import (
     materialize,
     stored,
 )
+from nextscale.pipelines.mixing.needed import select_needed
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent, load_dataset_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -171,7 +173,9 @@ def _tokenize(
     recipe: Recipe, components: Sequence[PackComponent] | None, *, yes: bool
 ) -> Documents:
     """Update a dataset up to its tokens, as far as the ``components`` need them, or else fully."""
-    tables = update_recipe(recipe, select_steps(recipe, "tokenize"), yes=yes, components=components)
+    select = None if components is None else partial(select_needed, recipe, components=components)
+    steps = select_steps(recipe, "tokenize")
+    tables = update_recipe(recipe, steps, yes=yes, select_documents=select)
     return {recipe.tokens_name: tables[Tables.DOCUMENTS.of(recipe.dataset)]}
 
 
@@ -373,6 +377,6 @@ def restore_default_documents(
             continue
         original_recipe = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
         documents = load_existing(mixture.storage, Tables.DOCUMENTS.of(original_recipe.dataset))
-        if documents.has_only_needed or _has_other_level(original_recipe, recipes.values()):
+        if documents.row_filter.only_needed or _has_other_level(original_recipe, recipes.values()):
             _select_documents(original_recipe)
             save_summary(mixture.storage, original_recipe.dataset)

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
-from nextscale.infra.draws import Purpose
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.encoders import use_encoder, with_encoders
 from nextscale.operators.image.aesthetics import Aesthetics
@@ -113,15 +112,6 @@ class ImageDocuments(LevelDocuments):
         """Whether the text can come from another column than the caption."""
         return set(self.operator.text_columns) != {"text"}
 
-    def describe_tasks(self, draw: Purpose) -> str:
-        """Describe the task settings. Document ids contain the task, and change with it."""
-        if not self.inversion:
-            return self.task
-        settings = (
-            f"{self.task}, inverted with rate {self.inversion} and seed {self.inversion_seed}"
-        )
-        return f"{settings}, independently" if draw is Purpose.INVERSION else settings
-
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class ImageRecipe(Recipe):
@@ -182,12 +172,6 @@ class ImageRecipe(Recipe):
             f"The function `{item.use}` has changed the images." for item in document.transforms
         )
         return [*blurring, *transforms]
-
-    @property
-    def shared_draw_skews_tasks(self) -> bool:
-        balance = self.decide.balance
-        has_same_seed = balance is not None and balance.seed == self.documents.inversion_seed
-        return has_same_seed and 0 < self.documents.inversion < 1
 
     @property
     def document_conditions(self) -> list[str]:

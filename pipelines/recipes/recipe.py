@@ -612,11 +612,6 @@ class Recipe:
         return []
 
     @property
-    def shared_draw_skews_tasks(self) -> bool:
-        """Whether inversion would prefer the resampled images if it used their random numbers."""
-        return False
-
-    @property
     def aligns_edits(self) -> bool:
         """Whether documents apply the score ``alignment`` to their images."""
         return False

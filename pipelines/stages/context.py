@@ -1,17 +1,17 @@
 """What the stages of a DAG share: the run, and the tables that they pass on."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar, get_args
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import DryRun
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.stages.inputs import ScoreColumns
-from nextscale.pipelines.stages.pack.spec import PackComponent
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 STEPS: tuple[Step, ...] = get_args(Step)
@@ -34,8 +34,8 @@ class Run(Generic[R]):
     # Whether to raise `SourcesChangedError` if the `listings` are outdated after the documents.
     watches_sources: bool = False
     name: str = ""  # The recipe's file, for commands in error messages.
-    # If they are given, only the documents are built that these components of a mixture need.
-    components: Sequence[PackComponent] | None = None
+    # Narrows the phase of all documents to those that a mixture needs. None builds all of them.
+    select_documents: Callable[[Phase], Phase] | None = None
 
     def update(self, table: Table) -> TableRecord:
         """Apply the action to a table, and return the table's record."""

@@ -374,15 +374,21 @@ class DocumentTasks:
     # includes its task, so changing the fraction only affects the documents that switch.
     inversion: float = 0.0
     inversion_seed: int = 0
-    inversion_draw: Purpose = Purpose.INVERSION
     has_other_text: bool = False  # Whether a document has text even without a caption.
+
+    @property
+    def identity(self) -> str:
+        """A text that changes with the settings that assign the tasks."""
+        return (
+            f"{self.task}|{self.inversion}|{self.inversion_seed}" if self.inversion else self.task
+        )
 
     def append_to(self, rows: pa.Table) -> pa.Table:
         """Append the columns ``task`` and ``doc_id``."""
         samples = rows["sample_id"].fill_null("").to_pylist()
         tasks = [self.task] * len(samples)
         if self.task == "t2i" and self.inversion:
-            draws = (uniform(self.inversion_draw, id_, self.inversion_seed) for id_ in samples)
+            draws = (uniform(Purpose.INVERSION, id_, self.inversion_seed) for id_ in samples)
             tasks = ["i2t" if draw < self.inversion else self.task for draw in draws]
             if "text" in rows.column_names and not self.has_other_text:
                 # An image that is kept without a caption has nothing to predict as i2t.

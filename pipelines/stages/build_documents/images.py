@@ -3,10 +3,9 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from nextscale.infra.draws import Purpose
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import ONLY_NEEDED, TableRecord, load_record
+from nextscale.infra.tables.records import RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.phase import Phase
@@ -71,7 +70,7 @@ def document_phase(
     scores = score_columns(recipe, curated, select_scores((*read, "crop") if crop_bars else read))
     operator = document_operator(recipe, crop_bars=crop_bars)
 
-    inversion_draw = _choose_inversion_draw(recipe)
+    tasks = document_tasks(recipe)
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
@@ -80,7 +79,7 @@ def document_phase(
             parts,
             decisions,
             captions,
-            document=replace(document_tasks(recipe), inversion_draw=inversion_draw),
+            document=tasks,
             conditions=variant_conditions(recipe.captions.rules),
             scores=scores,
             typed=operator.transform_columns,
@@ -91,24 +90,10 @@ def document_phase(
         pool=section.pool,
         inputs=(*curated.samples, captions, *scores.groups, decisions),
         spec={"dataset": recipe.dataset},
-        row_filter=section.describe_tasks(inversion_draw),
+        row_filter=RowFilter(tasks=tasks.identity),
         metadata={
             "level": section.level,
             "dataset": recipe.dataset,
             "inversion": section.inversion,
         },
     )
-
-
-def _choose_inversion_draw(recipe: ImageRecipe) -> Purpose:
-    """Return the draw that inverts images.
-
-    Version 0.1 used the draw of resampling. Its documents keep their tasks unless this skews them,
-    so that an upgrade neither tokenizes images again nor outdates packs that have the right mix.
-    """
-    stored = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
-    former_tasks = recipe.documents.describe_tasks(Purpose.RESAMPLING)
-    tasks = (stored.row_filter or "").removesuffix(ONLY_NEEDED) if stored else None
-    if tasks == former_tasks and not recipe.shared_draw_skews_tasks:
-        return Purpose.RESAMPLING
-    return Purpose.INVERSION

@@ -5,7 +5,6 @@ from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import list_sources
-from nextscale.pipelines.stages.build_documents.needed import select_needed
 from nextscale.pipelines.stages.context import Documents, Run, SourcesChangedError
 from nextscale.pipelines.stages.pack.held_out import held_out_table
 from nextscale.pipelines.stages.score.blocked import require_no_blocked_data
@@ -24,8 +23,8 @@ def write_documents(run: Run[Recipe], phase: Phase, *decisions: TableRecord) -> 
         return Documents(documents, decisions, _hold_out(run, documents) if is_described else ())
 
     recipe = run.recipe
-    if run.components is not None:
-        phase = select_needed(recipe, phase, run.components)
+    if run.select_documents is not None:
+        phase = run.select_documents(phase)
     previous_documents = load_record(recipe.storage, phase.table)
     documents = run.update(phase)
     if run.watches_sources and documents != previous_documents:
@@ -44,7 +43,7 @@ def _hold_out(run: Run[Recipe], documents: TableRecord) -> tuple[TableRecord, ..
     recipe = run.recipe
     if not recipe.hold_out:
         return ()
-    if documents.num_rows or documents.has_only_needed:
+    if documents.num_rows or documents.row_filter.only_needed:
         return (run.update(held_out_table(recipe)),)
     # Existing packs must still be compared with the split that they were written with.
     earlier = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))

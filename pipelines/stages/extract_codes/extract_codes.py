@@ -30,7 +30,7 @@ def extract_codes(run: Run[Recipe], documents: Documents) -> list[TableRecord]:
     # Existing packs need an update even if no document is left, because their content is outdated.
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
     has_documents = record.num_failed < record.num_rows
-    if not has_packs and not has_documents and not record.has_only_needed:
+    if not has_packs and not has_documents and not record.row_filter.only_needed:
         return []
 
     if not recipe.storage.exists(CATALOG):  # Analysts need not wait for a first tokenization.

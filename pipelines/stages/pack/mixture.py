@@ -80,7 +80,7 @@ def load_component(
     variants = range(component.noise_variants)
     tables = [load_existing(storage, noise_variant_table(tokens, variant)) for variant in variants]
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset))
-    if component.tokens and documents is not None and documents.has_only_needed:
+    if component.tokens and documents is not None and documents.row_filter.only_needed:
         raise ConfigError(
             f"component {component.name}: {documents.table} only has what other mixtures need. "
             "Name its `recipe` instead of `tokens`, or run `nextscale run --until tokenize`"

@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import ALL_IMAGES, SAMPLES
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.records import Part, RowFilter, TableRecord
 from nextscale.operators.embeddings.learned import Learned
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.decisions.columns import (
@@ -143,7 +143,9 @@ def _keep_scored(recipe: Recipe, phase: Phase) -> Phase:
     rows = phase.input
     assert isinstance(rows, SampleInput)
     if rows.overrides is not None:  # Other datasets with this source keep other samples.
-        phase = replace(phase, row_filter=f"{phase.row_filter} or kept in {recipe.dataset}")
+        phase = replace(
+            phase, row_filter=RowFilter(f"{phase.row_filter.gate} or kept in {recipe.dataset}")
+        )
     previous = reusable_record(recipe.storage, phase) or stored(recipe.storage, phase)
     if previous is None:
         return phase
@@ -214,10 +216,14 @@ def score_sources(
             phase = _score_phase(group.name, group.pool, schema, operators, rows)
             if early_gate and not passes_kept:
                 # With its own filter, the table finds the rows of an earlier, looser rule again.
-                phase = replace(phase, row_filter=f"{phase.row_filter or ''} after {early_gate}")
+                phase = replace(
+                    phase, row_filter=RowFilter(f"{phase.row_filter.gate} after {early_gate}")
+                )
             if scores_corrections:
                 # Other datasets with this source keep their own version of the table.
-                row_filter = f"{phase.row_filter or ''} with the captions of {recipe.dataset}"
+                row_filter = RowFilter(
+                    f"{phase.row_filter.gate} with the captions of {recipe.dataset}"
+                )
                 phase = replace(phase, row_filter=row_filter)
             if early_gate and hashes_contents:
                 phase = _keep_scored(recipe, phase)
@@ -278,7 +284,7 @@ def _score_phase(
         inputs=(rows.samples, *rows.earlier, *overrides),
         spec=_table_spec(group, hashes_contents=rows.hashes_contents),
         # The gate is an SQL filter. A new `VERSION` of its evaluation outdates the table.
-        row_filter=rows.gate and f"{rows.gate} {VERSION}",
+        row_filter=RowFilter(f"{rows.gate} {VERSION}" if rows.gate else ""),
         metadata={"columns": describe_columns(schema)},
     )
 

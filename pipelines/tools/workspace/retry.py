@@ -12,6 +12,7 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeGuard
 
 import pyarrow as pa
@@ -28,6 +29,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, load_input, materialize, stored
+from nextscale.pipelines.mixing.needed import select_needed
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
     check,
@@ -130,12 +132,13 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
     if tokens is not None and documents is not None:
         documents = load_input(recipe.storage, tokens, documents.table)
     # If only mixtures have needed documents, the others are still not built.
-    is_partial = documents is not None and documents.has_only_needed
+    is_partial = documents is not None and documents.row_filter.only_needed
     if tokens is not None:
         steps.append("tokenize")
         if _stored(recipe, Tables.PACKS) is not None and recipe.pack is not None and not is_partial:
             steps.append("pack")
-    run_dag(Run(recipe, run, steps=steps, components=() if is_partial else None))
+    select = partial(select_needed, recipe, components=()) if is_partial else None
+    run_dag(Run(recipe, run, steps=steps, select_documents=select))
     return outcomes
 
 

@@ -18,6 +18,7 @@ from nextscale.infra.schema import ERROR, column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.records import RowFilter
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import part_tasks
 from nextscale.pipelines.engine.execution import run_phase
@@ -292,11 +293,15 @@ def test_the_record_contains_the_costs_of_interrupted_runs(tmp_path: Path, log: 
 def test_a_wider_gate_computes_only_the_newly_admitted_rows(tmp_path: Path, log: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
     operator = Square(str(log))
-    narrow_phase = make_phase(operator, input=Numbers((23, 0, 9), at_least=8), row_filter="n >= 8")
+    narrow_phase = make_phase(
+        operator, input=Numbers((23, 0, 9), at_least=8), row_filter=RowFilter("n >= 8")
+    )
     run_phase(storage, narrow_phase)
     # The gate admits the numbers 8 to 22 of the first part, and 8 of the last.
     assert computed(log).total() == 15 + 1
-    wide_phase = make_phase(operator, input=Numbers((23, 0, 9), at_least=3), row_filter="n >= 3")
+    wide_phase = make_phase(
+        operator, input=Numbers((23, 0, 9), at_least=3), row_filter=RowFilter("n >= 3")
+    )
     run_phase(storage, wide_phase)
     # The log now has the numbers 3 to 22 and 3 to 8, each once.
     assert computed(log).total() == 20 + 6

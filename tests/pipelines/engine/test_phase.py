@@ -9,7 +9,7 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.records import Part, RowFilter, TableRecord
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
@@ -109,7 +109,7 @@ def test_the_fingerprint_depends_on_the_gate_and_input_but_not_on_the_pool(
     assert phase(Decode(2), Measure()).row_spec != base.row_spec
 
     # A gate or a new input version changes the fingerprint, but not the row spec.
-    gated = dataclasses.replace(base, row_filter="score > 1")
+    gated = dataclasses.replace(base, row_filter=RowFilter("score > 1"))
     assert gated.row_spec == base.row_spec
     assert gated.fingerprint != base.fingerprint
     newer_record = dataclasses.replace(RECORD, parts=(Part("a", 3, version="2"),))

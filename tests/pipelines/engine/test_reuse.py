@@ -1,6 +1,6 @@
 """Which rows are computed and which are reused, compared with a simple model of the rule."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, ClassVar
@@ -15,7 +15,7 @@ from nextscale.infra.schema import ERROR, REJECTIONS, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.moves import add_moves
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import RowFilter, TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import part_tasks
 from nextscale.pipelines.engine.job import make_job
@@ -312,6 +312,29 @@ def test_an_outdated_part_keeps_its_file_unless_its_rows_change(tmp_path: Path) 
     assert new_record.parts[0].fingerprint != old_record.parts[0].fingerprint
     assert new_record.path(0) == old_record.path(0)
     assert new_record.path(1) != old_record.path(1)
+
+
+@settings(max_examples=30, deadline=None)
+@example([("0123", ""), ("2345", "2"), ("0123", ""), ("0145", "")])
+@given(st.lists(st.tuples(st.sampled_from(["0123", "2345", "0145"]), st.text("024", max_size=1))))
+def test_versions_with_other_rows_share_their_results(runs: list[tuple[str, str]]) -> None:
+    """Each run asks for some ids, after it may have replaced one file."""
+    files = {name: File(0, "0") for name in "012345"}
+    computed = set()
+    with TemporaryDirectory() as folder:
+        storage = Storage(folder)
+        for number, (wanted, replaced) in enumerate(runs, 1):
+            files |= dict.fromkeys(replaced, File(number, str(number)))
+            rows = Files({name: files[name] for name in wanted})
+            operator = Read()
+            phase = Phase("t", "id", SCHEMA, rows, 2, (operator,), Pool(), ())
+            record = materialize(storage, replace(phase, row_filter=RowFilter(wanted)))
+
+            stored = pa.concat_tables(map(storage.read_table, record.paths())).to_pylist()
+            expected = {name: file.content for name, file in rows.files.items()}
+            assert {row["id"]: row["v"] for row in stored} == expected
+            assert sorted(operator.seen) == sorted(dict(expected.items() - computed))
+            computed |= expected.items()
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.records import Part, RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
@@ -63,7 +63,7 @@ def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, sha
         pool=Pool(),
         inputs=(samples, captions, ocr, decisions),
         spec={"dataset": "mixed"},
-        row_filter=f"t2i {share} {SEED}",
+        row_filter=RowFilter(tasks=f"t2i {share} {SEED}"),
     )
     check_columns(phase)
     return phase

@@ -14,15 +14,13 @@ import pytest
 from PIL import Image
 
 import nextscale
-from nextscale.infra.draws import Purpose
 from nextscale.infra.schema import HELD_OUT, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.whole_table import write_rows
-from nextscale.pipelines.stages.build_documents import images
 from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.stages.pack.packed_versions import find_outdated
-from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent
+from nextscale.pipelines.stages.pack.spec import PackComponent
 from tests.pipelines.mix_audit.project import TOKENIZER
 from tests.pipelines.projects import command, save_recipe, select
 from tests.pipelines.saved_projects import build_project, restore_project
@@ -179,30 +177,6 @@ def test_a_mixture_at_another_level_shares_the_recipes_selection() -> None:
     Path("all.yaml").write_text(json.dumps(mixture))
     command("pack", "all.yaml")
     assert select("FROM decisions") == decisions
-
-
-@pytest.mark.parametrize("balance", [BALANCE, None])
-def test_documents_of_version_0_1_only_change_their_task_if_it_is_skewed(balance) -> None:
-    add_images("0", {"people": 30} | dict.fromkeys(("food", "cars", "maps", "ships"), 5))
-    write_recipe(balance, documents={"level": 64, "inversion": 0.2})
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(images, "_choose_inversion_draw", lambda recipe: Purpose.RESAMPLING)
-        command("pack", "pool.yaml")
-    path = Path(PACKS, "_table.json")
-    record = json.loads(path.read_text())
-    del record["metadata"][HAS_FACTS]
-    path.write_text(json.dumps(record))
-    before = packed_ids()
-
-    warning = re.compile(r"warning: packs/pool-64 .* nextscale 0\.1")
-    if balance is None:
-        assert not warning.search(command("pack", "pool.yaml"))
-        assert packed_ids() == before
-        return
-    assert warning.search(command("pack", "pool.yaml", status=2))
-    command("pack", "pool.yaml", "pack.mode=rebuild")
-    assert packed_ids() == current_ids() != before
-    assert "warning" not in command("pack", "pool.yaml")
 
 
 def test_a_displaced_document_is_outdated_if_a_duplicate_is_held_out(displaced) -> None:

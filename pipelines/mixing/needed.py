@@ -1,8 +1,8 @@
 """Build only the documents that mixtures need, so that no others are tokenized.
 
 A document is needed if a component may pack it, or if it already has tokens at this level. The
-tokens therefore only grow, and mixtures do not undo each other's work. The result is a variant of
-``documents/<dataset>`` with the mark `ONLY_NEEDED`. A run of the dataset's own recipe completes it.
+tokens therefore only grow, and mixtures do not undo each other's work. The result is a version of
+``documents/<dataset>`` with `RowFilter.only_needed`. The dataset's own recipe asks for all rows.
 """
 
 import itertools
@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import ONLY_NEEDED, TableRecord
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.job import Job, reusable_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -47,18 +47,21 @@ def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackCompone
     if any(item.fraction == 1 and not (item.where or item.tasks) for item in components):
         return phase
     storage = recipe.storage
-    all_documents = stored(storage, phase)
+    partial_phase = replace(phase, row_filter=replace(phase.row_filter, only_needed=True))
     no_documents = TableRecord(phase.table, fingerprint="", row_spec="", key="", parts=())
-    token_phase = token_phases(recipe, all_documents or no_documents)[0]
-    tokens = reusable_record(storage, token_phase)
-    if is_up_to_date(phase, all_documents) and is_up_to_date(token_phase, tokens):
+    versions = [stored(storage, table) or no_documents for table in (phase, partial_phase)]
+    token_phases_by_version = [token_phases(recipe, documents)[0] for documents in versions]
+    token_versions = [reusable_record(storage, table) for table in token_phases_by_version]
+    has_all_documents = is_up_to_date(phase, versions[0])
+    if has_all_documents and is_up_to_date(token_phases_by_version[0], token_versions[0]):
         return phase
 
+    tokens = max(filter(None, token_versions), key=lambda record: record.num_rows, default=None)
     blocks = [{block.name: block for block in split_blocks(item)} for item in components]
     names = (name_block(phase.input.part(number).origin) for number in range(phase.num_parts))
     parts = tuple(PartBlocks(tuple(by_name.get(name) for by_name in blocks)) for name in names)
     needed = NeededInput(Job(storage, phase, tokens), parts)
-    return replace(phase, input=needed, row_filter=f"{phase.row_filter or ''}{ONLY_NEEDED}")
+    return replace(partial_phase, input=needed)
 
 
 @dataclass(frozen=True)
@@ -100,7 +103,7 @@ class NeededInput:
     def _token_paths(self, part: int) -> tuple[str, ...]:
         """Return the files of the tokens that may have documents of a part."""
         tokens = self.job.previous
-        numbers = sorted({*self.job.old_parts(part), *self.job.old_slices(part)})
+        numbers = sorted({*self.job.old_parts(part), *self.job.further_parts(part)})
         return tuple(tokens.path(number) for number in numbers if tokens)
 
 
