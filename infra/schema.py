@@ -64,9 +64,9 @@ COORDINATES_LOST = "coordinates_lost"
 """The error type of boxes or points that cannot follow a crop that exports also have."""
 
 OVERRIDE = "override"
-"""The reason of a person's decision, the name of its label, and the engine of its caption."""
+"""A person's decision: its column in `AMENDMENTS`, its label, its reason and a caption's engine."""
 CORRECTED = "corrected_caption"
-"""An optional input column of operators, with the captions that a person has corrected."""
+"""The column of `AMENDMENTS` with a caption that is final, so that no operator replaces it."""
 ANSWERS_COLUMN = "_answers"
 """An optional input column of operators, with the answers of a server by their keys, as JSON."""
 SHOWN_PART = "shown_part"
@@ -205,6 +205,13 @@ SAMPLES = make_schema(
     ),
     ERROR,
 )
+
+AMENDMENTS = make_schema(
+    column(OVERRIDE, pa.string(), "", "`keep` or `drop`, if a person has decided."),
+    column(CORRECTED, pa.string(), "", "A person's caption, which is then also the `caption`."),
+    column("replaced_caption", pa.string(), "", "The caption that this correction has replaced."),
+)
+"""The further columns of `SAMPLES` in a dataset with overrides."""
 
 
 class Content(NamedTuple):
@@ -527,12 +534,6 @@ LABELS = make_schema(
     column("caption", pa.string(), "", "The corrected caption, only for the label `override`."),
 )
 
-OVERRIDES = make_schema(
-    column("sample_id", pa.string(), "", "The id of the sample."),
-    column("keep", pa.bool_(), "", "Whether a person keeps or drops the sample."),
-    column("caption", pa.string(), "", "The corrected caption, if there is one."),
-)
-
 FILTERS = make_schema(
     column("sample_id", pa.string(), "", "The id of a sample that the filter was fitted on."),
     column("label", pa.bool_(), "", "The sample's label from a person, or the value of `labels`."),
@@ -553,6 +554,8 @@ FILTERS = make_schema(
 
 CHOICES = "choices"
 """The field of a text segment with all of its alternatives, or null if it has only one text."""
+OPTIONAL_INPUTS = (CHOICES, CORRECTED)
+"""The columns that operators use if they exist. A null in them is the same as no column."""
 TEXT_CHOICES = pa.list_(pa.struct([("text", pa.string()), ("weight", pa.float64())]))
 TOKEN_CHOICES = pa.list_(pa.struct([("text_ids", pa.list_(pa.int32())), ("weight", pa.float64())]))
 

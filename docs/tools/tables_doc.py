@@ -15,6 +15,7 @@ from typing import get_args
 import pyarrow as pa
 
 from nextscale.infra.schema import (
+    AMENDMENTS,
     CANDIDATE,
     CAPTIONS,
     COMPARISONS,
@@ -29,7 +30,6 @@ from nextscale.infra.schema import (
     HELD_OUT,
     LABELS,
     OUTCOMES,
-    OVERRIDES,
     SAMPLES,
     TEXTS,
     TOKENS,
@@ -140,7 +140,12 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ("archives", "archives/<source>/", "Images in tars to which pairs refer.", SAMPLES),
     ("unjoined", "unjoined/<source>/", "Samples before their `annotations` are joined.", SAMPLES),
     ("links", "links/<source>/", "Samples before their images are downloaded.", SAMPLES),
-    ("samples", "samples/<source>/", "One row per sample of a source.", SAMPLES),
+    (
+        "samples",
+        "samples/<source>/",
+        "One row per sample of a source. The last three columns only exist with overrides.",
+        [*SAMPLES, *AMENDMENTS],
+    ),
     ("downloads", "samples/<source>/", "One row per image with a URL.", DOWNLOADS),
     (
         "contents",
@@ -150,7 +155,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ),
     (
         "texts",
-        "samples/, overrides/, captions/",
+        "samples/, captions/",
         "One row for each text of a sample, in any dataset. `forget --where` searches them all.",
         TEXTS,
     ),
@@ -195,7 +200,6 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         HELD_OUT,
     ),
     ("labels", "labels/<dataset>/", "One row per label of `nextscale explore`.", LABELS),
-    ("overrides", "overrides/<dataset>/", "The overrides that the last run applied.", OVERRIDES),
     ("filters_<name>", "filters/<dataset>/<name>/", "The labels of a `learned` score.", FILTERS),
     ("evaluations", "evaluations/<model>/", "One row per result of `evaluate`.", EVALUATIONS),
     ("trainings", "trainings/<experiment>/", "One row per training run of `compare`.", TRAININGS),

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 from nextscale.infra.schema import (
     CONTENT_HASHES,
-    OVERRIDE,
     PACK_LIMITS,
     REJECTIONS,
     SIGNATURES,
@@ -23,7 +22,7 @@ from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, group_by_source
 
 KINDS = (
-    "samples scores overrides decisions frames captions caption_decisions documents tokens packs"
+    "samples scores decisions frames captions caption_decisions documents tokens packs"
 ).split()
 """The kinds of tables that the view reads."""
 COLUMNS = frozenset(
@@ -117,7 +116,7 @@ def joined_tables(
     scores = input_tables(decisions, Tables.SCORES, find)
     scores = [record for record in scores if not has_only_embeddings(record)]
 
-    kinds = (Tables.OVERRIDES, Tables.CAPTIONS, Tables.CAPTION_DECISIONS, Tables.DOCUMENTS)
+    kinds = (Tables.CAPTIONS, Tables.CAPTION_DECISIONS, Tables.DOCUMENTS)
     later = [tables[kind.of(dataset)] for kind in kinds if kind.of(dataset) in tables]
     later += _tables_of_all_levels(tables, Tables.FRAMES, dataset)
     documents = tables.get(Tables.DOCUMENTS.of(dataset))
@@ -202,7 +201,6 @@ def dataset_sql(
         if Tables.SAMPLES.includes(record.table)
     )
     dataset = parse_table(decisions.table).name
-    overrides = tables.get(Tables.OVERRIDES.of(dataset))
     captions = tables.get(Tables.CAPTIONS.of(dataset))
     caption_decisions = tables.get(Tables.CAPTION_DECISIONS.of(dataset))
     documents = tables.get(Tables.DOCUMENTS.of(dataset))
@@ -239,12 +237,6 @@ def dataset_sql(
         columns.append("frames.num_kept")
 
     caption = "s.caption"
-    override_reason = "NULL"
-    if overrides:
-        joins["o"] = scan(storage, overrides)
-        caption = "coalesce(o.caption, s.caption)"
-        override_reason = f"if(o.keep, '{OVERRIDE}', NULL)"
-
     if captions:
         caption = f"if(c.engine = 'none', NULL, coalesce(c.text, {caption}))"
         joins["c"] = scan(storage, captions)
@@ -288,7 +280,9 @@ def dataset_sql(
     # A later table may be older than the decisions, and still have a sample that they reject.
     later_errors = [_if_selected_sql(error, "NULL") for error in errors[1:]]
     failure = f"coalesce({', '.join([errors[0], *later_errors])})"
-    reason = f"coalesce({reason}, {failure}.stage || ':' || {failure}.type, {override_reason})"
+    # A kept sample may also have a reason, which gives way to that of a later failure.
+    rejection = f"if({status} = 'kept', NULL, {reason})"
+    reason = f"coalesce({rejection}, {failure}.stage || ':' || {failure}.type, {reason})"
     is_kept = f"{failure} IS NULL AND {status} = 'kept'"
     final_status = (
         f"CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"

@@ -5,7 +5,7 @@ Takedowns search the same queries, so a text that is added here can also be forg
 
 from collections.abc import Iterable
 
-from nextscale.infra.schema import OVERRIDE, SOURCE_TEXTS
+from nextscale.infra.schema import CORRECTED, OVERRIDE, SOURCE_TEXTS
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import ANSWERS
@@ -18,7 +18,6 @@ _IS_COPY = f"engine IN ('given', '{OVERRIDE}') OR style = 'given'"
 _MAIN_TEXTS: dict[str, tuple[str, str]] = {
     Tables.UNJOINED: ("caption", "'given'"),
     Tables.SAMPLES: (f"if({SOURCE_TEXTS} IS NULL, caption, NULL)", "'given'"),
-    Tables.OVERRIDES: ("caption", "'corrected'"),
     Tables.CAPTIONS: ("text", f"if({_IS_COPY}, NULL, 'generated')"),
     ANSWERS: ("if(kind = 'text', text, NULL)", "'generated'"),
 }
@@ -28,7 +27,7 @@ _LISTS = {
     "variants": "if(item.style = 'given', NULL, 'generated'), NULL",
     "transitions": "'generated', NULL",
 }
-KINDS = (Tables.SAMPLES, Tables.OVERRIDES, Tables.CAPTIONS)
+KINDS = (Tables.SAMPLES, Tables.CAPTIONS)
 """The kinds of tables that the view reads."""
 
 
@@ -42,11 +41,11 @@ def texts_sql(storage: Storage, records: Iterable[TableRecord]) -> str:
 
 
 def _list_columns(record: TableRecord) -> tuple[str, ...]:
-    """Return which of the `_LISTS` a table has, without a request for one of its files."""
+    """Return a table's further columns with texts, without a request for one of its files."""
     if Tables.CAPTIONS.includes(record.table):
         has_clips = any(map(Tables.FRAMES.includes, record.inputs))
         return ("transitions",) if has_clips else ("variants",)
-    return (SOURCE_TEXTS,) if Tables.SAMPLES.includes(record.table) else ()
+    return (SOURCE_TEXTS, CORRECTED) if record.row_filter.amended_for else (SOURCE_TEXTS,)
 
 
 def select_texts(storage: Storage, files: Files) -> str:
@@ -57,9 +56,14 @@ def select_texts(storage: Storage, files: Files) -> str:
     """
     rows = scan_files(storage, files.paths)
     text, origin = _MAIN_TEXTS[parse_table(files.paths[0]).kind]
+    if CORRECTED in files.columns:
+        given = f"if({CORRECTED} IS NULL, caption, replaced_caption)"
+        rows = f"(SELECT * REPLACE ({given} AS caption) FROM {rows})"
     selects = [
         f"SELECT sample_id, {text} AS text, {origin} AS origin, NULL AS metadata FROM {rows}"
     ]
+    if CORRECTED in files.columns:
+        selects.append(f"SELECT sample_id, {CORRECTED}, 'corrected', NULL FROM {rows}")
     for name in filter(_LISTS.__contains__, files.columns):
         items = f"SELECT sample_id, unnest({name}) AS item FROM {rows}"
         selects.append(f"SELECT sample_id, item.text, {_LISTS[name]} FROM ({items})")

@@ -13,7 +13,6 @@ RENAMED = {
     "downloads": {"status": "download_status"},
     "labels": {"name": "property", "value": "label", "caption": "corrected_caption"},
     "scores": {"topic": "score_topic"},
-    "overrides": {"caption": "corrected_caption"},
     "duplicates": {"group": "duplicate_group"},
     "candidates": {"rank": "frame_rank", "width": "stored_width", "height": "stored_height"},
     "captions": {"model": "caption_model", "num_tokens": "num_answer_tokens"},

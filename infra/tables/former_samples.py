@@ -20,7 +20,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 
 FORMER = "_former"
-KINDS = frozenset({Tables.SAMPLES, Tables.SCORES, Tables.OVERRIDES, Tables.CAPTIONS})
+KINDS = frozenset({Tables.SAMPLES, Tables.SCORES, Tables.CAPTIONS})
 """The kinds of tables by which a takedown selects samples, and which therefore have former rows."""
 POSITIONS = ("table_row", "offset")
 """These columns of `samples` change whenever an earlier row of the source is deleted."""

@@ -27,7 +27,6 @@ class Tables(StrEnum):
     REFERENCE_IMAGES = auto()
     REFERENCE_TEXTS = auto()  # <dataset>-<column>
     SCORES = auto()  # <source>/<score group>
-    OVERRIDES = auto()
     DUPLICATES = auto()  # <dataset>/<method>
     DECISIONS = auto()
     FRAMES = auto()  # <dataset>-<level>
@@ -89,7 +88,6 @@ STAGES = {
     "split_into_clips": (Tables.DURATIONS, Tables.CUTS, Tables.SHOTS),
     "score": (
         Tables.SCORES,
-        Tables.OVERRIDES,
         Tables.FILTERS,
         Tables.REFERENCE_IMAGES,
         Tables.REFERENCE_TEXTS,

@@ -44,7 +44,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
-from nextscale.infra.tables.names import PINS, Tables, parse_table
+from nextscale.infra.tables.names import PINS, parse_table
 from nextscale.infra.tables.record_format import FORMAT, check_record_format
 
 LIBRARIES = (
@@ -70,11 +70,14 @@ class RowFilter:
     gate: str = ""  # An SQL condition that the rows meet, with the version of its evaluation.
     tasks: str = ""  # The settings that decide the task of each document, and thus its id.
     only_needed: bool = False  # Whether it lacks the documents that no mixture has needed.
+    # The dataset for which it amends the rows of another version of its table, which is its input.
+    amended_for: str = ""
 
     @property
     def identity(self) -> str:
         """A text for fingerprints, which is empty for the default."""
-        return f"{self.gate}{self.tasks}{'|only_needed' if self.only_needed else ''}"
+        only_needed = "|only_needed" if self.only_needed else ""
+        return self.gate + self.tasks + only_needed + self.amended_for
 
 
 ALL_ROWS = RowFilter()
@@ -152,12 +155,16 @@ def load_record(storage: Storage, table: str, settings: str = "") -> TableRecord
     """Return the record of a table, or None if it is not complete.
 
     Recipes with different parameters may share a table. ``settings`` then selects the version with
-    this `TableRecord.settings` hash. If it is empty or unknown, the latest record is returned.
+    this `TableRecord.settings` hash. If it is empty, the latest record is returned. So it is for an
+    unknown one, unless that record amends another version, which is then returned instead.
     """
     record = _read_record(storage, f"{table}/_table.json")
     if record is None or settings in ("", record.settings):
         return record
-    return _read_record(storage, _settings_path(table, settings)) or record
+    wanted = _read_record(storage, _settings_path(table, settings))
+    if wanted is None and record.row_filter.amended_for:
+        return _read_record(storage, _settings_path(table, record.inputs[table]))
+    return wanted or record
 
 
 def load_versions(storage: Storage, table: str) -> dict[str, TableRecord]:
@@ -184,11 +191,8 @@ def lineage(inputs: Iterable[TableRecord]) -> dict[str, str]:
     """Map the input tables, and all tables that they depend on, to their `settings` hashes."""
     settings_by_table: dict[str, str] = {}
     for record in inputs:
-        # Overrides are data. The first one must not turn later tables into other variants, or tie
-        # the scores of one source to the settings of another.
-        if not Tables.OVERRIDES.includes(record.table):
-            settings_by_table.update(record.inputs)
-            settings_by_table[record.table] = record.settings
+        settings_by_table.update(record.inputs)
+        settings_by_table[record.table] = record.settings
     return settings_by_table
 
 

@@ -216,9 +216,10 @@ def _used_names(
     keeps the packs that a training run has read, unless its path is in ``released``.
     """
     used: set[str] = set()
+    current = []
     if storage.exists(f"{table}/_table.json"):
-        record = storage.read_json(f"{table}/_table.json")
-        used |= {"_table.json", "_complete.json", MIX, *_files_of(record)}
+        current.append(storage.read_json(f"{table}/_table.json"))
+        used |= {"_table.json", "_complete.json", MIX, *_files_of(current[0])}
 
     variants = []
     for path, _, modified_s in storage.ages(f"{table}/_settings"):
@@ -227,6 +228,13 @@ def _used_names(
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
             variants.append(storage.read_json(path))
             used |= {name, *_files_of(variants[-1])}
+
+    # A version that amends another one needs it for its next update.
+    for record in (*current, *variants):
+        amended = record["inputs"].get(table, "")
+        name = f"_settings/{amended[:12]}.json"
+        if amended and storage.exists(f"{table}/{name}"):
+            used |= {name, *_files_of(storage.read_json(f"{table}/{name}"))}
 
     for name in storage.names(f"{table}/_versions"):
         record = storage.read_json(f"{table}/_versions/{name}")

@@ -10,7 +10,7 @@ import pyarrow as pa
 from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import CHOICES, CORRECTED, SOURCE_TEXTS
+from nextscale.infra.schema import CHOICES, CORRECTED, OPTIONAL_INPUTS, SOURCE_TEXTS
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.blurred_boxes import read_boxes
@@ -120,7 +120,7 @@ class ImageText(Operator):
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        names = dict.fromkeys(["sample_id", "task", *self._columns, CHOICES, CORRECTED])
+        names = dict.fromkeys(["sample_id", "task", *self._columns, *OPTIONAL_INPUTS])
         distinct_names = [name for name in names if name in batch.column_names]
 
         rows = zip(batch.select(distinct_names).to_pylist(), batch["bytes"], strict=True)

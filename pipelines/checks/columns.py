@@ -16,11 +16,11 @@ from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.decisions.balance import check_topics
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, duplicate_columns, rule_columns
 from nextscale.pipelines.decisions.decide import Decide
-from nextscale.pipelines.decisions.rules import check_condition
+from nextscale.pipelines.decisions.rules import RULES_GATE, check_condition
 from nextscale.pipelines.engine.phase_spec import check_reads
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.pairs import PairRecipe
-from nextscale.pipelines.recipes.recipe import RULES_GATE, Recipe, score_schemas
+from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import find_modality
 from nextscale.pipelines.stages.build_documents.images import select_scores

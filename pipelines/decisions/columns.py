@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 import pyarrow as pa
 
@@ -46,7 +47,6 @@ class ScoredPart:
     duplicates: tuple[TableRecord, ...] = ()  # These tables are partitioned like the dataset.
     captions: TableRecord | None = None  # If this is set, only captioned samples are included.
     kept: TableRecord | None = None  # If this is set, only samples that it keeps are included.
-    overrides: TableRecord | None = None  # This table is partitioned like the dataset.
 
     @property
     def num_rows(self) -> int:
@@ -56,7 +56,7 @@ class ScoredPart:
     @property
     def tables(self) -> tuple[TableRecord, ...]:
         """The records of all tables that are joined for this part."""
-        optional = filter(None, (self.captions, self.kept, self.overrides))
+        optional = filter(None, (self.captions, self.kept))
         return (self.place.samples, *self.groups, *self.duplicates, *optional)
 
     @property
@@ -66,28 +66,19 @@ class ScoredPart:
         # number them within the whole dataset (`place.index`).
         indices = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
         indices += [(record, self.place.index) for record in (self.captions, self.kept) if record]
-        versions = [record.parts[index].version or record.fingerprint for record, index in indices]
-        return versions + sparse_versions(self.overrides, self.place.index)
+        return [record.parts[index].version or record.fingerprint for record, index in indices]
 
 
-def sparse_versions(table: TableRecord | None, index: int) -> list[str]:
-    """Return the version of a part of a mostly empty table, or nothing if the part is empty.
-
-    A dataset's first override, for example, therefore does not outdate the other parts.
-    """
-    if table is None or not table.parts[index].num_rows:
-        return []
-    return [table.parts[index].version]
-
-
-def is_overridden_sql(storage: Storage, parts: Sequence[ScoredPart], condition: str) -> str:
-    """Return SQL for whether the sample ``sample_id`` has an override that meets a condition."""
-    overrides = parts[0].overrides
-    indices = [part.place.index for part in parts if sparse_versions(overrides, part.place.index)]
-    if overrides is None or not indices:
+def has_override_sql(
+    storage: Storage, parts: Sequence[ScoredPart], value: Literal["keep", "drop"]
+) -> str:
+    """Return SQL for whether the sample ``sample_id`` of some parts has this ``override``."""
+    places = (part.place for part in parts if part.place.samples.row_filter.amended_for)
+    paths = [place.samples.path(place.part) for place in places]
+    if not paths:
         return "false"
-    rows = _scan_sql(storage, overrides, indices)
-    return f"(sample_id IN (SELECT sample_id FROM {rows} WHERE {condition}))"
+    rows = scan_files(storage, paths, by_name=True)  # Only some sources may have downloads.
+    return f"(sample_id IN (SELECT sample_id FROM {rows} WHERE override = '{value}'))"
 
 
 def with_content_hashes(schema: pa.Schema) -> pa.Schema:
@@ -179,12 +170,6 @@ def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
     columns = [f"s.{name}" for name in SAMPLE_COLUMNS]
     errors = ["s.error"]
     tables = f"{_scan_sql(storage, first.place.samples, source_indices)} AS s"
-
-    overridden = [index for index in dataset_indices if sparse_versions(first.overrides, index)]
-    if first.overrides is not None and overridden:
-        overrides = _scan_sql(storage, first.overrides, overridden)
-        tables += f" LEFT JOIN {overrides} AS o USING (sample_id)"
-        columns[SAMPLE_COLUMNS.index("caption")] = "coalesce(o.caption, s.caption) AS caption"
 
     # Each group of scoring operators has its own table.
     for number, record in enumerate(first.groups):

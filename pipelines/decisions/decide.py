@@ -43,11 +43,10 @@ from nextscale.infra.tables.records import (
 from nextscale.pipelines.decisions import balance
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
 from nextscale.pipelines.decisions.columns import (
-    GROUP_COUNTS,
     SAMPLE_COLUMNS,
     ScoredPart,
     duplicates_in,
-    is_overridden_sql,
+    has_override_sql,
     scores_and_topic_sql,
     scores_sql,
 )
@@ -110,16 +109,10 @@ class Decide:
     def early_rules(self) -> tuple[Rule, ...]:
         """The validated rules that need no media, and that can apply first without another result.
 
-        A rule after one with ``top`` would move its cut-off. The samples of a rejected source may
-        serve to reject their copies, and rejected samples count for the size of their group.
+        A rule after one with ``top`` would move its cut-off.
         """
-        if any(name.endswith(GROUP_COUNTS) for rule in self.rules for name in rule.columns):
-            return ()
-        return tuple(
-            rule
-            for rule in takewhile(lambda rule: rule.top is None, self.rules)
-            if rule.columns.issubset(SAMPLE_COLUMNS) and rule.columns - {"source"}
-        )
+        rules = takewhile(lambda rule: rule.top is None, self.rules)
+        return tuple(rule for rule in rules if rule.columns and rule.columns <= {*SAMPLE_COLUMNS})
 
     @property
     def applied_rules(self) -> tuple[Rule, ...]:
@@ -287,6 +280,7 @@ def _update_parts(
     ``old`` is the previous version of the table.
     """
     config = decision.config
+    is_component = decision.stage == "component_decisions"
     fingerprints = _part_fingerprints(con, storage, decision, cuts)
     stored_parts = {part.fingerprint: part for part in old.parts} if old else {}
     outdated = {
@@ -302,7 +296,7 @@ def _update_parts(
         (
             writer.for_part(part.place.origin, fingerprint),
             part.place.origin,
-            decisions_sql(storage, (part,), config, failures),
+            decisions_sql(storage, (part,), config, failures, is_component),
         )
         for fingerprint, part in outdated.items()
     )
@@ -527,7 +521,11 @@ def restore_cuts(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str,
 
 
 def decisions_sql(
-    storage: Storage, parts: tuple[ScoredPart, ...], config: Decide, failures: list[str]
+    storage: Storage,
+    parts: tuple[ScoredPart, ...],
+    config: Decide,
+    failures: list[str],
+    is_component: bool = False,
 ) -> str:
     """Return a query for each sample's status, reason, failed rules, topic and repeats.
 
@@ -536,10 +534,12 @@ def decisions_sql(
         parts: The parts whose samples are decided.
         config: The rules and the balancing.
         failures: The result of `prepare_cuts`, whose temporary tables the query also needs.
+        is_component: Whether the rules are the `where` of a mixture. A sample that a person keeps
+            in its dataset does not belong to every component.
     """
     base = scores_and_topic_sql(storage, parts)
-    is_dropped = is_overridden_sql(storage, parts, "NOT keep")
-    is_rescued = is_overridden_sql(storage, parts, "keep")
+    is_dropped = has_override_sql(storage, parts, "drop")
+    is_rescued = "false" if is_component else has_override_sql(storage, parts, "keep")
     reasons = [f"if(_is_dropped, '{OVERRIDE}', NULL)", *failures]
     base = f"SELECT *, {is_dropped} AS _is_dropped FROM ({base})"
     failed = f"list_filter([{', '.join(reasons)}]::VARCHAR[], lambda x: x IS NOT NULL)"
@@ -561,7 +561,7 @@ def decisions_sql(
                WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
           CASE WHEN error.type IN ('{FORGOTTEN}', '{NOT_IN_SUBSET}') THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type
-               WHEN is_rescued THEN NULL
+               WHEN is_rescued THEN '{OVERRIDE}'
                WHEN len(failed_rules) > 0 THEN failed_rules[1]
                WHEN uses = 0 THEN 'balance:' || topic END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,

@@ -8,6 +8,7 @@ queries, table functions, further statements and unknown columns are rejected.
 import difflib
 import json
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -41,6 +42,8 @@ _QUOTED = re.compile(r'"([^"]*)"')
 
 REFERENCE_RULE = "reference_source"
 """The rule with which a recipe rejects the sources that only serve as a `Source.reference`."""
+RULES_GATE = "rules"
+"""The `gate` that lets the dataset's own rules select the rows."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,6 +98,13 @@ class Rule:
         """Return the SQL condition for passing a rule with ``top``, given its lowest kept value."""
         exemption = f" OR ({self.unless}\n)" if self.unless else ""
         return f"({self.by}\n) >= '{cut_off!r}'::DOUBLE{exemption}"
+
+
+def may_keep_sql(rules: Iterable[Rule]) -> str | None:
+    """Return the SQL condition that a sample may be kept despite these rules. None means always."""
+    # The newline ends any SQL comment in the rule.
+    passes = " AND ".join(f"({rule.keep}\n)" for rule in rules)
+    return f"({passes}) OR {OVERRIDE} = 'keep'" if passes else None
 
 
 def check_rule(rule: Rule, columns: pa.Schema) -> None:

@@ -120,14 +120,12 @@ def decided(
     sample_parts = dataset_parts(used_sources, samples)
     duplicates = tuple(load_input(table) for table in inputs if Tables.DUPLICATES.includes(table))
     captions = tuple(load_input(table) for table in inputs if Tables.CAPTIONS.includes(table))
-    overrides = tuple(load_input(table) for table in inputs if Tables.OVERRIDES.includes(table))
     parts = tuple(
         ScoredPart(
             part,
             scores_by_source[part.source.name],
             duplicates,
             captions[0] if captions else None,
-            overrides=overrides[0] if overrides else None,
         )
         for part in sample_parts
     )
@@ -138,9 +136,7 @@ def decided(
         expected_counts += [
             (group, len(source_samples.parts)) for group in scores_by_source[source.name]
         ]
-    expected_counts += [
-        (table, len(sample_parts)) for table in (*duplicates, *captions, *overrides)
-    ]
+    expected_counts += [(table, len(sample_parts)) for table in (*duplicates, *captions)]
     for table, count in expected_counts:
         if len(table.parts) != count:
             raise ConfigError(f"{table.table} is older than its samples: run `nextscale curate`")

@@ -347,7 +347,9 @@ def _list_reusable(storage: Storage, phase: PhaseSpec) -> list[TableRecord]:
     versions = [own, load_record(storage, phase.table), *load_variants(storage, phase.table)]
     by_settings: dict[str, TableRecord] = {}
     for record in versions:
-        if record and (record.row_spec, record.key) == (phase.row_spec, phase.key):
+        if record is None or record.row_filter.amended_for:
+            continue
+        if (record.row_spec, record.key) == (phase.row_spec, phase.key):
             by_settings.setdefault(record.settings, record)  # A later one may be an outdated copy.
     return list(by_settings.values())
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import CHOICES, CORRECTED, digest
+from nextscale.infra.schema import OPTIONAL_INPUTS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import ALL_ROWS, RowFilter, TableRecord
@@ -146,7 +146,7 @@ class PhaseSpec:
         """The columns of the input that determine a row's values, besides its key."""
         read = {"error"}
         # Operators do not declare these columns, because they also work without them.
-        read.update({CHOICES, CORRECTED}.intersection(self.input.columns))
+        read.update(set(OPTIONAL_INPUTS).intersection(self.input.columns))
 
         written = {self.key}
         for operator in self.operators:

@@ -18,7 +18,7 @@ import pyarrow as pa
 import xxhash
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import CHOICES, CORRECTED, DOCUMENTS, digest
+from nextscale.infra.schema import CHOICES, DOCUMENTS, OPTIONAL_INPUTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
@@ -54,15 +54,14 @@ def input_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
 def content_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
     """Return a uint64 hash of each row's values in ``columns``, which may contain media.
 
-    A null in `CHOICES` or `CORRECTED` is left out, so that rows from files without these optional
-    columns keep their digests.
+    A null in `OPTIONAL_INPUTS` is left out, so that a row has the same digest without the column.
     """
     names = sorted(columns)
     if not names:
         return pa.array([0] * len(rows), pa.uint64())
 
     column_values = [_serializable_values(rows[name]) for name in names]
-    optional_indices = [index for index, name in enumerate(names) if name in (CHOICES, CORRECTED)]
+    optional_indices = [index for index, name in enumerate(names) if name in OPTIONAL_INPUTS]
     digests = []
     for row in zip(*column_values, strict=True):
         for index in reversed(optional_indices):

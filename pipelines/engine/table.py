@@ -124,7 +124,7 @@ def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
         key="",
         parts=(),
         inputs=lineage(table.inputs),
-        row_filter=table.row_filter if isinstance(table, PhaseSpec) else ALL_ROWS,
+        row_filter=getattr(table, "row_filter", ALL_ROWS),
     )
     return load_record(storage, table.table, planned.settings)
 

@@ -1,14 +1,18 @@
 """Load and check all recipes of a mixture, before any work starts."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.checks.columns import check_scores
 from nextscale.pipelines.checks.expensive_results import protect_results
+from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.mixing.components import dataset_names, distinct_datasets
@@ -17,7 +21,7 @@ from nextscale.pipelines.recipes.mixture import Mixture, load_component_recipe, 
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check
 from nextscale.pipelines.stages.extract_codes.token_tables import chat_recipe
-from nextscale.pipelines.stages.pack.mixture import check_names
+from nextscale.pipelines.stages.pack.mixture import check_names, dataset_of
 from nextscale.pipelines.stages.pack.noise_variants import IMAGE_METADATA, SHARED
 from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions
 
@@ -60,6 +64,9 @@ def check_mixture(
     _check_compatible(recipes)
     _check_shared_datasets(mixture, recipes)
     resolve_exclusions(mixture.storage, mixture.exclude)
+    ask = partial(_ask_for_all_duplicates, mixture, [*recipes.values(), *later_recipes])
+    recipes = {name: ask(recipe) for name, recipe in recipes.items()}
+    later_recipes = list(map(ask, later_recipes))
 
     outdated = []
     for recipe in (*distinct_datasets(recipes), *later_recipes):
@@ -68,6 +75,25 @@ def check_mixture(
     if not yes:
         protect_results(mixture.storage, outdated)
     return recipes, later_recipes
+
+
+def _ask_for_all_duplicates(mixture: Mixture, recipes: Sequence[Recipe], recipe: Recipe) -> Recipe:
+    """Let one of the ``recipes`` compare all its samples, if the split or `exclude` needs them.
+
+    A sample that one dataset rejects may be trained on, or held out, by another one.
+    """
+    if recipe.duplicates is None or recipe.duplicates.condition:
+        return recipe
+    storage = mixture.storage
+    finished = [dataset_of(storage, item.tokens) for item in mixture.components if item.tokens]
+    has_split = any(other.hold_out for other in recipes)
+    has_split |= any(load_record(storage, Tables.HELD_OUT.of(dataset)) for dataset in finished)
+    others = (other for other in recipes if other.dataset != recipe.dataset)
+    other_sources = {source.name for other in others for source in other.sources}
+    shares_source = any(source.name in other_sources for source in recipe.sources)
+    if (has_split or mixture.exclude) and (recipe.duplicates.gate is None or shares_source):
+        return replace(recipe, duplicates=replace(recipe.duplicates, gate=ALL_GATE))
+    return recipe
 
 
 def _check_compatible(recipes: Mapping[str, Recipe]) -> None:

@@ -355,8 +355,6 @@ def _prepare_component(
         )
         loading = Run(recipe, load_stored)
         scored = deduplicate(loading, score(loading, tuple(samples))).parts
-        # A sample that a person keeps in the dataset does not belong to every component.
-        scored = tuple(replace(part, overrides=None) for part in scored)
         rules = Decide(rules=(Rule(name="where", keep=component.where),))
         name = f"{mixture.name}-{component.name}"
         selection = Decision(name, scored, rules, "component_decisions")

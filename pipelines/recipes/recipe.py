@@ -75,7 +75,6 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 _MAX_REPR_WIDTH = 100
 
-RULES_GATE = "rules"  # See `ScoreGroup.gate`.
 CONTENTS_GROUP = "contents"  # This table hashes the samples if the first score group cannot.
 
 
@@ -816,37 +815,6 @@ def check_unique(kind: str, names: Iterable[str]) -> None:
         if name in seen:
             raise ConfigError(f"duplicate {kind} name `{name}`: rename one")
         seen.add(name)
-
-
-def gate_sql(recipe: Recipe, group: ScoreGroup) -> str | None:
-    """Return the SQL condition of a group's gate. The recipe's rules must have been validated."""
-    if group.gate != RULES_GATE:
-        return group.gate
-    earlier_schemas = score_schemas(recipe)[: recipe.scores.index(group)]
-    return all_of(gate_rules(recipe, rule_columns(*earlier_schemas).names))
-
-
-def gate_rules(recipe: Recipe, columns: Iterable[str]) -> list[Rule]:
-    """Return the rules of the gate `rules`, if these columns are known.
-
-    The gate ends before the first rule that needs another column or other samples. Rules after that
-    one are left out, because they would change a sample's reason or a `top` fraction.
-    """
-    available = {name.lower() for name in columns}
-    rules = []
-    for rule in recipe.decide.applied_rules:
-        if rule.name == REFERENCE_RULE:  # References need their hashes and embeddings.
-            continue
-        if rule.keep is None or not rule.columns <= available:
-            break
-        rules.append(rule)
-    return rules
-
-
-def all_of(rules: Iterable[Rule]) -> str | None:
-    """Return the SQL condition that all these rules keep a row, or None if there are no rules."""
-    # The newline ends any SQL comment in the rule.
-    return " AND ".join(f"({rule.keep}\n)" for rule in rules) or None
 
 
 def score_schemas(recipe: Recipe) -> list[pa.Schema]:

@@ -37,10 +37,6 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         parameters["dataset"] = dataset
         text = "coalesce(c.text, s.caption)"
         join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
-    if "overrides" in views:  # Edits have no table of captions.
-        parameters["dataset"] = dataset
-        text = f"coalesce(o.corrected_caption, {text})"
-        join += " LEFT JOIN overrides AS o ON o.sample_id = s.sample_id AND o.dataset = $dataset"
 
     error = "s.error"
     if "scores_blocklist" in views:  # No page may read a blocklisted image.

@@ -66,7 +66,6 @@ class Scored:
     samples: tuple[TableRecord, ...]  # One table per source.
     groups: Mapping[str, tuple[TableRecord, ...]]  # Each source's score tables, by source name.
     parts: tuple[ScoredPart, ...]  # Each part of the samples, with the tables that rules may read.
-    overrides: TableRecord | None = None
     contents: tuple[TableRecord, ...] = ()  # Each source's table with the hashes of its contents.
 
 

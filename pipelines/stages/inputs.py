@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.schema import (
+    AMENDMENTS,
     CAPTIONS,
     CONTENT_HASHES,
     CORRECTED,
@@ -32,9 +33,8 @@ from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, group_by_source
-from nextscale.pipelines.decisions.columns import EMBEDDING, sparse_versions
+from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import columns_of, value_sql
-from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import is_left_out
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
@@ -71,11 +71,6 @@ class SampleInput:
     gate: str | None = None
     # Whether `load` adds the content hashes, and rejects the content that a takedown has removed.
     hashes_contents: bool = False
-    # The overrides, with the parts of this source only. Their corrected captions apply.
-    overrides: TableRecord | None = None
-    passes_kept: bool = False  # Whether the samples that the overrides keep pass the gate.
-    # If it is given, the samples that its previous version has scored also pass the gate.
-    scored: Job | None = None
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -96,14 +91,13 @@ class SampleInput:
         part = self.samples.parts[number]
         versions = [part.version]
         versions += [record.parts[number].version for record in self.earlier]
-        versions += sparse_versions(self.overrides, number)
         if self._locations_version:
             versions.append(self._locations_version)
         return InputPart(part.origin, tuple(versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples that pass the gate, without content, in reading order."""
-        rows = self._correct_captions(storage, part, read_samples(storage, self.samples, part))
+        rows = read_samples(storage, self.samples, part)
         if self.hashes_contents:  # A subset is the gate of the first table of scores.
             rows = rows.filter(pc.invert(is_left_out(rows)))
         # A row must be recomputed if its path may now resolve to another file.
@@ -114,15 +108,10 @@ class SampleInput:
             rows = rows.filter(pc.is_in(rows["sample_id"], passed))
         return load_order(rows)
 
-    def _correct_captions(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
-        """Return a part's samples with a person's corrections in ``caption``."""
-        return correct_captions(storage, self.overrides, part, samples).drop_columns(CORRECTED)
-
     def _apply_gate(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
         """Return the ids of the samples to score.
 
-        These have no error in any earlier score table, and satisfy the SQL condition ``gate``. If a
-        table has hashed the contents, it has a row for all samples whose media may be read.
+        These have no error in any earlier score table, and satisfy the SQL condition ``gate``.
         """
         con = connect_in_memory()
         con.register("s", samples)
@@ -135,18 +124,11 @@ class SampleInput:
             names = [name for name in stored_names if name not in _LARGE]
             con.register(view, storage.read_table(record.path(part), names))
             groups.append(view)
-            kind = "INNER" if CONTENT_HASHES.name in stored_names else "LEFT"
-            joins += f" {kind} JOIN {view} USING (sample_id)"
+            joins += f" LEFT JOIN {view} USING (sample_id)"
 
         no_errors = " AND ".join(f"{name}.error IS NULL" for name in ("s", *groups))
         # `rules.check_expression` has validated the gate's SQL before the run.
         condition = value_sql(self.gate or "true")
-        if self.passes_kept and self.overrides and self.overrides.parts[part].num_rows:
-            con.register("overrides", storage.read_table(self.overrides.path(part)))
-            condition += " OR sample_id IN (SELECT sample_id FROM overrides WHERE keep)"
-        if self.scored is not None:
-            con.register("scored", self.scored.old_rows(self.scored.old_parts(part)))
-            condition += " OR sample_id IN (SELECT sample_id FROM scored)"
         return con.sql(
             f"SELECT sample_id FROM (SELECT * EXCLUDE (error) FROM s {joins} WHERE {no_errors}) "
             f"WHERE {condition}"
@@ -203,7 +185,7 @@ class StoredInput(SampleInput):
         The column ``_row_N`` is the position in the N-th needed table, from which `load` reads.
         The column FILE_VERSION is a hash that changes whenever one of these score rows changes.
         """
-        rows = self._correct_captions(storage, part, storage.read_table(self.samples.path(part)))
+        rows = read_sample_rows(storage, self.samples, part)
         passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
         needed = {"sample_id", "key", "error", *self.reads}
         rows = rows.select([name for name in SAMPLES.names if name in needed])
@@ -248,9 +230,17 @@ def _add_to_versions(rows: pa.Table, text: str) -> pa.Table:
     return rows.set_column(rows.column_names.index(FILE_VERSION), FILE_VERSION, versions)
 
 
-def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
-    """Return a part of `samples` with the versions of the files that its rows refer to."""
+def read_sample_rows(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
+    """Return a part of `samples`, with nulls for the `AMENDMENTS` if it has none."""
     rows = storage.read_table(samples.path(part))
+    for column in () if samples.row_filter.amended_for else AMENDMENTS:
+        rows = rows.append_column(column.name, pa.nulls(len(rows), column.type))
+    return rows
+
+
+def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
+    """Return `read_sample_rows` with the versions of the files that the rows refer to."""
+    rows = read_sample_rows(storage, samples, part)
     return rows.append_column(FILE_VERSION, row_versions(storage, samples, part))
 
 
@@ -304,20 +294,6 @@ def read_kept_ids(storage: Storage, decisions: TableRecord, dataset_part: Datase
     index = dataset_part.index
     rows = read_for_slice(storage, dataset_part, decisions, index, "sample_id", "status")
     return rows.filter(pc.equal(rows["status"], "kept"))["sample_id"].combine_chunks()
-
-
-def correct_captions(
-    storage: Storage, overrides: TableRecord | None, part: int, rows: pa.Table
-) -> pa.Table:
-    """Replace the samples' ``caption`` by a person's corrections, and append them as CORRECTED."""
-    if overrides is None or not overrides.parts[part].num_rows:
-        return rows.append_column(CORRECTED, pa.nulls(len(rows), pa.string()))
-    stored = storage.read_table(overrides.path(part))
-    positions = pc.index_in(rows["sample_id"], stored["sample_id"].combine_chunks())
-    corrected = stored["caption"].take(positions)
-    captions = pc.coalesce(corrected, rows["caption"])
-    rows = rows.set_column(rows.column_names.index("caption"), "caption", captions)
-    return rows.append_column(CORRECTED, corrected)
 
 
 @dataclass(frozen=True)
@@ -410,7 +386,6 @@ class KeptInput:
     captions: TableRecord | None = None  # If given, its column `text` and its errors are added.
     media: bool = True  # Whether `load` reads the content of the samples.
     document: DocumentTasks | None = None  # If given, each row becomes a document.
-    overrides: TableRecord | None = None  # If given, its corrected captions apply.
     scores: ScoreColumns = field(default_factory=ScoreColumns)  # They are read as texts or lists.
     typed: tuple[str, ...] = ()  # The `scores` that keep their type instead, for transforms.
 
@@ -443,7 +418,6 @@ class KeptInput:
             inputs.append(self.captions.parts[dataset_part.index])
         versions = [part.version for part in inputs]
         versions += self.scores.versions(dataset_part)
-        versions += sparse_versions(self.overrides, dataset_part.index)
         return InputPart(dataset_part.origin, (*versions, *dataset_part.source.allowed_folders))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
@@ -458,7 +432,6 @@ class KeptInput:
 
         if self.captions is not None:
             rows = self._with_captions(storage, dataset_part, rows)
-        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         for name in self.scores.names:
             values = self.scores.read(storage, dataset_part, name, rows["sample_id"])
             rows = rows.append_column(name, values if name in self.typed else as_texts(values))

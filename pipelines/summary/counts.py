@@ -222,8 +222,7 @@ def count_outcomes(storage: Storage, dataset: str, *, save: bool = False) -> Cou
 
 def _list_joined(storage: Storage, dataset: str, later: Sequence[TableRecord]) -> list[TableRecord]:
     """Return the `joined_tables` of a dataset's outcomes, given its `outcome_tables`."""
-    overrides = load_record(storage, Tables.OVERRIDES.of(dataset))
-    tables = {record.table: record for record in (*later, overrides) if record and record.parts}
+    tables = {record.table: record for record in later if record.parts}
     decisions = tables.get(Tables.DECISIONS.of(dataset))
     find = partial(load_record, storage)
     return joined_tables(decisions, tables, find, only_outcomes=True) if decisions else []

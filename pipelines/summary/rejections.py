@@ -2,13 +2,14 @@
 
 import re
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
 from nextscale.infra.schema import PACK_LIMITS
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_without_media
-from nextscale.infra.sql.results import ERROR_REASON
+from nextscale.infra.sql.results import ERROR_REASON, input_tables
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
@@ -185,21 +186,20 @@ def _footage_lines(footage: Footage, subset: Subset) -> Iterator[str]:
 def _lost_overrides(recipe: Recipe) -> list[str]:
     """Return a line for each reason why samples are lost although a person keeps them."""
     storage = recipe.storage
-    overrides = load_record(storage, Tables.OVERRIDES.of(recipe.dataset))
-    if overrides is None or not overrides.num_rows:
+    decisions = load_existing(storage, Tables.DECISIONS.of(recipe.dataset))
+    samples = input_tables(decisions, Tables.SAMPLES, partial(load_record, storage))
+    if not any(record.row_filter.amended_for for record in samples):
         return []
 
     # The view `results` would join all tables of a large dataset.
-    decisions = load_existing(storage, Tables.DECISIONS.of(recipe.dataset))
     lost = (
         f"FROM {scan(storage, decisions)} WHERE status <> 'kept' "
         f"UNION ALL BY NAME ({lost_later(storage, recipe.dataset)})"
     )
-    with catalog.connect(storage, query="samples") as con:
+    with catalog.connect(storage, query="samples", dataset=recipe.dataset) as con:
         losses = con.execute(
             f"SELECT status, reason, count(*), min(key) FROM ({lost}) "
-            f"SEMI JOIN (FROM {scan(storage, overrides)} WHERE keep) USING (sample_id) "
-            "JOIN samples USING (sample_id) GROUP BY ALL ORDER BY ALL"
+            "JOIN samples USING (sample_id) WHERE override = 'keep' GROUP BY ALL ORDER BY ALL"
         ).fetchall()
     return [
         f"overrides cannot keep {count:,} of their samples: {reason}\n"

@@ -196,8 +196,6 @@ def _input_tables(storage: Storage, decisions: TableRecord) -> list[TableRecord]
         if samples is not None and Tables.SAMPLES.includes(samples.table):
             tables += input_tables(samples, Tables.VIDEOS, find)
             tables += input_tables(samples, Tables.SHOTS, find)
-    dataset = parse_table(decisions.table).name
-    tables.append(load_record(storage, Tables.OVERRIDES.of(dataset)))
     return [record for record in tables if record is not None and not has_only_embeddings(record)]
 
 

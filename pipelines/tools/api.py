@@ -29,7 +29,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import run
-from nextscale.pipelines.stages.score.overrides import save_overrides
+from nextscale.pipelines.stages.index_sources.overrides import save_overrides
 from nextscale.pipelines.summary.funnel import STALE
 from nextscale.pipelines.summary.result import RunResult
 from nextscale.pipelines.tools.export.export import Export, export_dataset

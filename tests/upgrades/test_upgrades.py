@@ -18,7 +18,7 @@ from nextscale.infra.tables.record_format import FORMAT, OLDEST_FORMAT
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.operators.vlm.caption_style import FilledStyle, Style, draw_styles
 from nextscale.pipelines.checks import replaced_results
-from nextscale.pipelines.stages.score.fitted.labels import load_labels
+from nextscale.pipelines.sources.labels import load_labels
 from nextscale.pipelines.upgrade import needs_upgrade, upgrade_workspace
 from tests.answers import read_answers
 from tests.pipelines.projects import command, select

@@ -30,7 +30,7 @@ from PIL import ImageOps
 
 import nextscale
 from nextscale.infra.tables.record_format import FORMAT
-from nextscale.pipelines.stages.score.fitted.labels import save_labels
+from nextscale.pipelines.sources.labels import save_labels
 from tests.clips import write_images
 from tests.pipelines.projects import COPY_RULE, HASHES, command, save_rows, select
 from tests.upgrades import earlier_workspace as earlier

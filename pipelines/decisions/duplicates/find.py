@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DUPLICATES, digest
+from nextscale.infra.schema import DUPLICATES, SIGNATURES, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
@@ -36,7 +36,7 @@ from nextscale.operators.video.clip_hash import change_distances
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
     duplicate_columns,
-    is_overridden_sql,
+    has_override_sql,
     scores_sql,
 )
 from nextscale.pipelines.decisions.duplicates import embeddings
@@ -58,7 +58,7 @@ from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER, Index, known_path
 from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
 from nextscale.pipelines.decisions.duplicates.update import find_duplicates
-from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_rule
+from nextscale.pipelines.decisions.rules import REFERENCE_RULE, RULES_GATE, Rule, check_rule
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
@@ -79,6 +79,7 @@ KEYS: dict[Kind, str] = {
     "cropped": "sample_id",
     "semantic": "sample_id",
 }
+ALL_GATE = "all"  # See `Duplicates.gate`.
 VERSION = 7  # Increase it when the algorithm changes, so that tables are recomputed.
 
 
@@ -120,7 +121,9 @@ class Perceptual:
 class Duplicates:
     """Deduplication: which kinds of duplicates to find, and which row of each group to keep."""
 
-    # SQL condition over the scores that selects the rows to compare. With null, all are compared.
+    # SQL condition over the scores that selects the rows to compare. With null, a sample that the
+    # rules reject before its scoring is only compared if that matters, as for `hold_out`. `all`
+    # always scores and compares it. `rules` never does, if these rules need no media.
     gate: str | None = None
     # SQL expressions over the scores that choose the row to keep in each group. Among the rows that
     # pass the other rules, the highest value wins, and the next expression breaks ties. After that,
@@ -152,6 +155,18 @@ class Duplicates:
         return {kind: search for kind, search in settings.items() if search}
 
     @property
+    def condition(self) -> str | None:
+        """The SQL of ``gate``. Its other values only decide which rows are scored."""
+        return None if self.gate in (ALL_GATE, RULES_GATE) else self.gate
+
+    @property
+    def compared_columns(self) -> set[str]:
+        """The score columns by which the enabled kinds find and confirm duplicates."""
+        keys = {KEYS[kind] for kind in self.kinds} - {"sample_id"}
+        thumbnails = {*SIGNATURES} - {"embedding", "embeddings", "minhash"}
+        return keys | thumbnails | ({"embedding"} if self.embedding_kinds else set())
+
+    @property
     def prefers_source(self) -> bool:
         """Whether ``prefer`` names a source, whose rejected rows then also reject their copies."""
         return any("source" in columns_of(expression) for expression in self.prefer)
@@ -159,8 +174,8 @@ class Duplicates:
     def check(self, columns: pa.Schema) -> None:
         """Check that gate, preferences and kinds fit the score columns. Raises ConfigError."""
         # The SQL expressions are wrapped in temporary rules, so that `check_rule` validates them.
-        if self.gate is not None:
-            check_rule(Rule(name="duplicates.gate", keep=self.gate), columns)
+        if self.condition is not None:
+            check_rule(Rule(name="duplicates.gate", keep=self.condition), columns)
         for expression in self.preferences(columns):
             check_rule(Rule(name="duplicates.prefer", top=1, by=expression), columns)
         if self.cropped and "smooth_thumbnail" not in columns.names:
@@ -256,8 +271,8 @@ class DuplicatesPhase(Table):
     def _gate(self) -> str | None:
         """The SQL condition for the rows to compare, which all references meet."""
         if is_reference := _reference_sql(self.rules):
-            return f"{is_reference} OR ({self.config.gate or 'true'}\n)"
-        return self.config.gate
+            return f"{is_reference} OR ({self.config.condition or 'true'}\n)"
+        return self.config.condition
 
     @property
     def spec(self) -> dict[str, Any]:
@@ -367,10 +382,9 @@ class DuplicatesPhase(Table):
         if "_priority" in copy_columns:
             preferences += ("_priority",)
         preferences += config.preferences(columns)
-        if self.parts[0].overrides:
-            # If a person drops a representative, the next best copy replaces it. A kept copy gets
-            # no priority, because its original would then be rejected.
-            preferences = ("NOT _is_dropped", *preferences)
+        # If a person drops a representative, the next best copy replaces it. A kept copy gets no
+        # priority, because its original would then be rejected.
+        preferences = ("NOT _is_dropped", *preferences)
         # In a tie, prefer the row that earlier kinds of deduplication (such as exact) have kept. If
         # two kinds kept different rows, a rule that uses both would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
@@ -437,7 +451,7 @@ class DuplicatesPhase(Table):
             origins = [place.origin, *removed_by_source.get(place.source.name, ())]
             origins += earlier_origins(moves_of(place.samples), place.origin)
             embedding_table = embeddings_by_source.get(place.source.name)
-            is_dropped = is_overridden_sql(storage, (part,), "NOT keep")
+            is_dropped = has_override_sql(storage, (part,), "drop")
             scores = _scores_and_copy_columns_sql(storage, part)
             yield PartInput(
                 origin=place.origin,

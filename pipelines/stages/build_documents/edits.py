@@ -39,9 +39,7 @@ def document_phase(recipe: PairRecipe, curated: Curated) -> Phase:
     if recipe.aligns_edits:
         score_names.append("alignment")
     scores = score_columns(recipe, curated, score_names)
-    kept = KeptInput(
-        parts, curated.decisions, media=False, scores=scores, overrides=curated.overrides
-    )
+    kept = KeptInput(parts, curated.decisions, media=False, scores=scores)
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",

@@ -83,7 +83,6 @@ def document_phase(
             conditions=variant_conditions(recipe.captions.rules),
             scores=scores,
             typed=operator.transform_columns,
-            overrides=curated.overrides,
         ),
         num_parts=len(parts),
         operators=(operator,),

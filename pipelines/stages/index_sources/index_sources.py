@@ -1,6 +1,7 @@
 """The stage `index_sources`: one row for each sample, with its location but without its media.
 
-The readers of all formats are in `pipelines.sources`.
+The readers of all formats are in `pipelines.sources`. Whatever people know about a sample enters
+here, from `annotations` and `overrides`, so that later stages only read the table of samples.
 """
 
 from nextscale.infra.store.storage import Storage
@@ -15,6 +16,7 @@ from nextscale.pipelines.sources.joined_tables import JoinedTable
 from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.downloads import download_phase
+from nextscale.pipelines.stages.index_sources.overrides import apply_overrides
 
 
 def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
@@ -37,7 +39,8 @@ def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
         if recipe.media_phase(source):
             record = run.update(download_phase(recipe, source, record))
         samples.append(record)
-    return tuple(samples)
+    # Videos only become samples when they are split into clips.
+    return tuple(samples) if recipe.modality.is_streamed else apply_overrides(run, tuple(samples))
 
 
 def index_and_join(

@@ -21,7 +21,6 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.columns import without_pack_limits
 from nextscale.operators.video.clip_document import TASK
 from nextscale.operators.vlm.transitions import TRANSITIONS
-from nextscale.pipelines.decisions.columns import sparse_versions
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
@@ -29,7 +28,7 @@ from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart, sample_tables
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
-from nextscale.pipelines.stages.inputs import ScoreColumns, correct_captions, read_kept_ids
+from nextscale.pipelines.stages.inputs import ScoreColumns, read_kept_ids, read_sample_rows
 from nextscale.pipelines.stages.recaption.shown_parts import with_shown_videos
 from nextscale.pipelines.stages.select_frames import SelectedFrames
 
@@ -50,7 +49,7 @@ class CaptionedClips(NamedTuple):
 def recaption(run: Run[VideoRecipe], selected: SelectedFrames) -> CaptionedClips:
     """Caption the clips and their transitions, and apply the rules for these texts."""
     curated, parts, frames = selected
-    phase = transition_phase(run.recipe, parts, frames, curated.overrides, curated.contents)
+    phase = transition_phase(run.recipe, parts, frames, curated.contents)
     captions = run.update(phase)
     decisions = filter_captions(run, curated, captions)
     return CaptionedClips(parts, frames, captions, decisions, curated.decisions)
@@ -71,7 +70,6 @@ class FramesInput:
     documents_of: str | None = None  # The dataset's name, if each row becomes a document.
     images: bool = True  # Whether `load` adds the column `candidates` with the frames.
     whole: bool = False  # Whether all slices of a dataset part form one output part.
-    overrides: TableRecord | None = None  # If given, its corrected captions apply.
     contents: ScoreColumns | None = None  # If given, it identifies the videos for a model.
     crop_bars: bool = False  # Whether the frames have lost their bars.
     is_remote = False  # Frames are in the workspace.
@@ -119,18 +117,15 @@ class FramesInput:
             inputs.append(self.decisions.parts[dataset_part.index])
         # An output part that joins all slices is named after the unsliced part.
         origin = replace(dataset_part, slices=1).origin if self.whole else dataset_part.origin
-        versions = [part.version for part in inputs]
-        versions += sparse_versions(self.overrides, dataset_part.index)
-        return InputPart(origin, tuple(versions))
+        return InputPart(origin, tuple(part.version for part in inputs))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return the clips of an output part, with all columns except the frames themselves."""
         # One output part may combine several parts of the frames table, from one source part.
         numbers = self._frame_parts(part)
         dataset_part = self.parts[numbers[0]]
-        samples = storage.read_table(dataset_part.samples.path(dataset_part.part))
+        samples = read_sample_rows(storage, dataset_part.samples, dataset_part.part)
         rows = pa.concat_tables([self._clips(storage, number, samples) for number in numbers])
-        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         if self.contents is not None:
             rows = with_shown_videos(
                 storage, self.contents, dataset_part, rows, crop_bars=self.crop_bars
@@ -198,13 +193,11 @@ def transition_phase(
     recipe: VideoRecipe,
     parts: tuple[DatasetPart, ...],
     frames: TableRecord,
-    overrides: TableRecord | None = None,
     contents: tuple[TableRecord, ...] = (),
 ) -> Phase:
     """Return the phase that captions each clip and the transitions between its selected frames.
 
-    ``parts`` describes how the table ``frames`` is divided. ``overrides`` has corrected captions,
-    and ``contents`` is `Scored.contents`.
+    ``parts`` describes how the table ``frames`` is divided. ``contents`` is `Scored.contents`.
     """
     section = recipe.transitions
     identifies_videos = contents and section.operator.asks_model
@@ -213,7 +206,6 @@ def transition_phase(
         frames,
         images="candidates" in section.operator.reads,
         whole=True,
-        overrides=overrides,
         contents=ScoreColumns(groups=contents) if identifies_videos else None,
         crop_bars=recipe.clips.probe.crop_bars,
     )
@@ -225,5 +217,5 @@ def transition_phase(
         num_parts=clips.num_parts,
         operators=(section.operator,),
         pool=section.pool,
-        inputs=(*sample_tables(parts), frames, *filter(None, [overrides])),
+        inputs=(*sample_tables(parts), frames),
     )

@@ -101,7 +101,6 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
         curated.decisions,
         media=needs_images,
         scores=scores,
-        overrides=curated.overrides,
         condition=condition,
         text_conditions=text_conditions,
         routes=routes,

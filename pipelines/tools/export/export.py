@@ -351,7 +351,8 @@ def _plan(
 
     def load(storage: Storage, table: Table) -> TableRecord:
         phases[table.table] = table
-        return tables.setdefault(table.table, load_stored(storage, table))
+        tables[table.table] = load_stored(storage, table)
+        return tables[table.table]
 
     # This computes nothing. `curate` calls `load` for each table, which fills the two dicts.
     documents = curate(recipe, load, listings)

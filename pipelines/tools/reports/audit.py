@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.score.fitted.labels import load_labels
+from nextscale.pipelines.sources.labels import load_labels
 from nextscale.pipelines.summary.counts import is_large
 from nextscale.pipelines.summary.funnel import IS_SCORED
 from nextscale.pipelines.tools.pages import html

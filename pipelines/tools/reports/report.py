@@ -234,7 +234,9 @@ def _sections(
 
 def _show_any(recipe: Recipe, choices: list[Choice]) -> list[Preview]:
     """Return previews of samples that may be outside the random subset."""
-    with catalog.connect(recipe.storage, query="samples captions scores overrides") as con:
+    with catalog.connect(
+        recipe.storage, query="samples captions scores", dataset=recipe.dataset
+    ) as con:
         return previews(con, recipe.sources, recipe.dataset, choices, recipe.blocklist)
 
 

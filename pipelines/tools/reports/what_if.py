@@ -22,9 +22,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import databases
 from nextscale.pipelines.decisions.balance import Balance, quotas
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
-from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.rules import RULES_GATE, Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
-from nextscale.pipelines.recipes.recipe import RULES_GATE, Recipe
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary import funnel
 from nextscale.pipelines.summary.counts import REASON
 from nextscale.pipelines.summary.subset import Subset, open_subset

@@ -118,7 +118,7 @@ def graph_lines(storage: Storage, states: Sequence[State]) -> Iterator[str]:
 
 def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[State]:
     """Return the state of each table. Score groups that share a pass are running together."""
-    states = []
+    states: dict[str, State] = {}
     leader_by_follower: dict[str, str] = {}
     for comparison in comparisons:
         state = state_of(storage, comparison)
@@ -132,8 +132,11 @@ def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[S
             state = state._replace(
                 reason=state.reason + _describe_kept_documents(comparison.record)
             )
-        states.append(state)
-    return states
+        # A table that is amended after its update has one line, for the first step with work left.
+        earlier = states.setdefault(state.table, state)
+        if earlier.state == "done":
+            states[state.table] = state._replace(inputs=earlier.inputs)
+    return list(states.values())
 
 
 def status(recipe: Recipe) -> list[State]:

@@ -28,11 +28,12 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import ScoreGroup, gate_sql
+from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.run import outdated_tables
 from nextscale.pipelines.sources import read
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
+from nextscale.pipelines.stages.score.gates import skipping_rules
 from nextscale.pipelines.stages.score.score import score_source, score_sources
 from nextscale.pipelines.tools.reports.contact_sheets import read_samples
 from nextscale.pipelines.tools.reports.what_if import what_if_lines
@@ -383,8 +384,7 @@ def test_an_unread_page_can_be_forgotten_and_the_others_are_still_shown(curate_h
 def test_the_gate_ends_at_a_rule_that_needs_a_model_or_other_samples(rule):
     rules = [{"name": "a", "keep": "width > 1"}, {"name": "b", **rule}, RULES[0]]
     recipe = make_recipe(rules=rules, duplicates={"perceptual": None})
-    # The gate has only the first rule. The newline would end an SQL comment in that rule.
-    assert gate_sql(recipe, recipe.scores[1]) == "(width > 1\n)"
+    assert [rule.name for rule in skipping_rules(recipe, recipe.scores[1])] == ["a"]
 
 
 @pytest.mark.usefixtures("ray_session")

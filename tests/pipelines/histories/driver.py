@@ -27,9 +27,9 @@ from nextscale.pipelines.decisions.duplicates import blocks
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.sources import index
+from nextscale.pipelines.sources.labels import load_labels, save_labels
+from nextscale.pipelines.stages.index_sources.overrides import save_overrides
 from nextscale.pipelines.stages.pack import write_packs, write_shards
-from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
-from nextscale.pipelines.stages.score.overrides import save_overrides
 from nextscale.pipelines.tools.commands import cli
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media, scanner

@@ -16,9 +16,9 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl
+from nextscale.pipelines.sources.labels import load_labels, save_labels
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from nextscale.pipelines.tools.workspace.init import create_recipe

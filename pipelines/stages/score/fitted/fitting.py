@@ -24,10 +24,10 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.recipes.images import ImageRecipe, image_operators
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.sources.labels import load_labels
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.score.fitted.fit_filter import filter_table
 from nextscale.pipelines.stages.score.fitted.fitted_table import file_of
-from nextscale.pipelines.stages.score.fitted.labels import load_labels
 from nextscale.pipelines.stages.score.fitted.references import (
     files_version,
     images_table,

@@ -28,8 +28,12 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.score.fitted.labels import load_labels, save_labels
-from nextscale.pipelines.stages.score.overrides import Override, check_caption, load_override_labels
+from nextscale.pipelines.sources.labels import load_labels, save_labels
+from nextscale.pipelines.stages.index_sources.overrides import (
+    Override,
+    check_caption,
+    load_override_labels,
+)
 from nextscale.pipelines.summary.subset import Subset, open_subset
 from nextscale.pipelines.tools.pages.charts import BarChart, Histogram, bar_chart, histogram
 from nextscale.pipelines.tools.reports.contact_sheets import (

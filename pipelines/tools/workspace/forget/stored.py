@@ -42,7 +42,7 @@ class Stored:
 
     con: duckdb.DuckDBPyConnection
     storage: Storage
-    current: list[Files]  # The current versions of samples, scores, captions and overrides.
+    current: list[Files]  # The current versions of samples, scores and captions.
     earlier: list[Files]  # The other files of these tables (see `_list_namesake_scores`).
 
     def has_view(self, name: str) -> bool:

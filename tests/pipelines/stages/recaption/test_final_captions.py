@@ -61,7 +61,6 @@ def test_a_copy_with_a_caption_only_replaces_its_original_if_it_passes_all_rules
         decide={
             "rules": [{"name": "small", "keep": "width >= 128"}, {"name": "r"} | rule, COPY_RULE]
         },
-        documents={"level": 64, "text": ["{caption}"]},
     )
     export(photos)
 

@@ -176,7 +176,7 @@ def test_views_join_by_their_shared_columns(con: duckdb.DuckDBPyConnection) -> N
     joins = [
         ("tokens token_noise_variants", "documents", "dataset, doc_id"),
         ("token_noise_variants", "tokens", "dataset, level, doc_id"),
-        ("decisions captions caption_decisions overrides labels", "results", "dataset, sample_id"),
+        ("decisions captions caption_decisions labels", "results", "dataset, sample_id"),
         ("duplicates_exact frames candidates", "results", "dataset, sample_id"),
         ("candidates", "frames", "dataset, level, sample_id"),
         ("results", "scores_heuristics", "source, sample_id"),

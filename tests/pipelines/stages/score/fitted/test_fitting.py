@@ -14,9 +14,9 @@ from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.operator import Operator
+from nextscale.pipelines.sources.labels import save_labels
 from nextscale.pipelines.stages import inputs
 from nextscale.pipelines.stages.score.fitted.fit_filter import cross_validate, group_copies
-from nextscale.pipelines.stages.score.fitted.labels import save_labels
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.pipelines.as_large import check_as_large

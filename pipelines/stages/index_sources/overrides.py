@@ -1,10 +1,12 @@
 """Overrides: the samples that a person keeps, drops or recaptions, whatever the rules decide.
 
     the recipe's CSV file ──┐
-    the label `override`  ──┴─►  overrides/<dataset>  ─►  scores, duplicates, decisions, captions
+    the label `override`  ──┼─►  samples/<source>, amended for the dataset
+    samples/<source>      ──┘
 
-`nextscale explore` and the Python API write the label. The table is partitioned like the dataset,
-so that an override only outdates its own part of the later tables.
+`nextscale explore` and the Python API write the label. The amended samples are another version of
+the same table, with corrected captions and the columns `AMENDMENTS`. A part without overrides keeps
+its `version`, and each row its digests, so later tables only compute the overridden rows again.
 """
 
 import csv
@@ -12,34 +14,41 @@ import io
 import logging
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property, partial
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import OVERRIDE, OVERRIDES, digest
+from nextscale.infra.schema import AMENDMENTS, OVERRIDE, digest
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.part_files import PARTS, part_file
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import forgotten, leases, records
+from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import own_parquet_files
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import RowFilter, TableRecord, lineage, save_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.id_search import Ids, read_matches
-from nextscale.pipelines.engine.table import TableAction
-from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
+from nextscale.pipelines.engine.job import is_finished
+from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.row_inputs import path_of
+from nextscale.pipelines.engine.table import Table, stored
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.labels import read_labels, save_labels
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
-from nextscale.pipelines.stages.score.fitted.labels import read_labels, save_labels
+from nextscale.pipelines.stages.context import Run
 
 logger = logging.getLogger(__name__)
 
 HEADER = ["sample", "decision", "caption"]
 MAX_WARNINGS = 20
 MAX_LOST_LABELS = 5  # After a move, all labels may have lost their samples.
+_UNUSED = "unused_overrides"  # This key of the metadata has the arguments of `log_unused`.
 _UNSTABLE_ID = (
     "is one of several rows with the same key, and may be another one in another workspace: write "
     "KEY#CAPTION instead"
@@ -66,6 +75,10 @@ class Override(NamedTuple):
     keep: bool
     caption: str | None = None
 
+    @property
+    def decision(self) -> str:
+        return "keep" if self.keep else "drop"
+
 
 class Line(NamedTuple):
     """An override in the recipe's file."""
@@ -85,115 +98,199 @@ class Match(NamedTuple):
     has_repeated_key: bool
 
 
-@dataclass(frozen=True)
-class OverridesTable(DriverTable):
-    """The overrides from a file and from labels that apply to the dataset's current samples."""
+class Resolved(NamedTuple):
+    """The overrides that have found their sample, and the others."""
 
-    parts: tuple[DatasetPart, ...]
+    by_origin: dict[str, dict[str, Override]]  # The inner keys are sample ids.
+    # Both lists have indices instead of names, because takedowns do not purge records.
+    problems: list[tuple[int, str]]  # The index of a line, and what is wrong with it.
+    lost_labels: list[int]  # The indices among the sorted ids of the labels.
+
+
+def apply_overrides(run: Run[Recipe], samples: tuple[TableRecord, ...]) -> tuple[TableRecord, ...]:
+    """Return each source's samples with the dataset's overrides, if it has ever had any.
+
+    Raises:
+        ConfigError: If the recipe's file of overrides is missing or malformed.
+    """
+    recipe = run.recipe
+    overrides = Overrides(recipe, samples, load_override_labels(recipe), _read_lines(recipe))
+    tables = [AmendedSamples(record, overrides) for record in samples]
+    if not (overrides.labels or overrides.lines or tables[0].exists(recipe.storage)):
+        return samples
+    return tuple(map(run.update, tables))
+
+
+@dataclass(frozen=True)
+class Overrides:
+    """A dataset's overrides from labels and from its file, and the samples that they name."""
+
+    recipe: Recipe
+    samples: tuple[TableRecord, ...]  # One table for each source.
     labels: Mapping[str, Override]  # The keys are sample ids.
     lines: Sequence[Line]
-    file: str | None
 
     @cached_property
-    def fingerprint(self) -> str:
-        # Overrides are not in `spec`, because takedowns do not purge the records of runs.
-        samples = records.fingerprint(self.row_spec, self.inputs)
-        # Scores find their overrides by the names of the parts, which compaction changes.
-        origins = (part.origin for part in self.parts)
-        return digest(samples, repr(self.labels), repr(self.lines), *origins)
+    def version(self) -> str:
+        """A digest of all that `resolved` depends on. A key must be unique among all sources."""
+        parts = (part for record in self.samples for part in record.parts)
+        versions = (f"{part.origin} {part.version}" for part in parts)
+        return digest(repr(self.labels), repr(self.lines), *versions)
 
-    def write(self, storage: Storage) -> TableRecord:
-        """Find the overridden samples, write them, and warn about the unusable overrides."""
+    @cached_property
+    def resolved(self) -> Resolved:
+        """The result of searching all samples for the names. The file wins against labels."""
+        storage = self.recipe.storage
         names = {*self.labels, *(line.sample for line in self.lines)}
-        matches = _find_samples(storage, self.parts, names)
+        matches = _find_samples(storage, dataset_parts(self.recipe.sources, self.samples), names)
         overrides = {matches[id_][0]: label for id_, label in self.labels.items() if matches[id_]}
 
         problems = []
         for index, line in enumerate(self.lines):
             if len(matches[line.sample]) != 1:
-                problems.append([index, _describe_mismatch(matches[line.sample])])
+                problems.append((index, _describe_mismatch(matches[line.sample])))
                 continue
             [match] = matches[line.sample]
             if match.has_repeated_key and line.sample == match.sample_id:
-                problems.append([index, _UNSTABLE_ID])
+                problems.append((index, _UNSTABLE_ID))
             earlier = overrides.get(match, line.override)
             caption = line.override.caption or earlier.caption
             overrides[match] = Override(line.override.keep, caption)
             if earlier.keep != line.override.keep or earlier.caption not in (None, caption):
-                problems.append([index, "has another override, which this line replaces"])
+                problems.append((index, "has another override, which this line replaces"))
 
-        rows = defaultdict(list)
+        # The row of a forgotten sample stays anonymous, although the file may still name its id.
+        forgotten_ids = forgotten.find(storage, {*self.labels, *(m.sample_id for m in overrides)})
+        by_origin: dict[str, dict[str, Override]] = defaultdict(dict)
         for match, override in overrides.items():
-            rows[match.origin].append({"sample_id": match.sample_id, **override._asdict()})
-        writer = WholeTable(storage, self.table, self.fingerprint, OVERRIDES, "sample_id")
-        parts = tuple(
-            writer.write(part.origin, partial(pa.Table.from_pylist, rows[part.origin], OVERRIDES))
-            for part in self.parts
-        )
-        # This stays set, or the scores would return to an outdated version without corrections.
-        previous = records.load_record(storage, self.table)
-        has_captions = previous is not None and previous.metadata["has_captions"]
-        has_captions |= any(override.caption for override in overrides.values())
-        metadata = {"problems": problems, "has_captions": has_captions}
-        record = TableRecord(self.table, self.fingerprint, "", "sample_id", parts, metadata)
-        self._log_problems(record)
-        self._log_lost_labels(storage, record)
-        return record
+            if match.sample_id not in forgotten_ids:
+                by_origin[match.origin][match.sample_id] = override
+        lost_labels = [
+            index
+            for index, id_ in enumerate(sorted(self.labels))
+            if not matches[id_] and id_ not in forgotten_ids
+        ]
+        return Resolved(by_origin, problems, lost_labels)
 
-    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
-        self._log_problems(old)
-        self._log_lost_labels(storage, old)
-        return old
-
-    def _log_problems(self, record: TableRecord) -> None:
-        problems = record.metadata["problems"]
+    def log_unused(self, problems: Sequence[tuple[int, str]], lost_labels: Sequence[int]) -> None:
+        """Warn about the overrides that these fields of `Resolved` list."""
+        file = self.recipe.overrides
         for index, problem in problems[:MAX_WARNINGS]:
             line = self.lines[index]
-            logger.warning(f"  {self.file}, line {line.number}: `{line.sample}` {problem}")
+            logger.warning(f"  {file}, line {line.number}: `{line.sample}` {problem}")
         if len(problems) > MAX_WARNINGS:
-            logger.warning(f"  {self.file} has {len(problems) - MAX_WARNINGS:,} more such lines")
-
-    def _log_lost_labels(self, storage: Storage, record: TableRecord) -> None:
-        """Warn about the labels that the table lacks, because their sample no longer exists."""
-        lost = set(self.labels)
-        for path, part in zip(record.paths(), record.parts, strict=True):
-            if lost and part.num_rows:
-                lost -= set(storage.read_table(path, ["sample_id"])["sample_id"].to_pylist())
-        lost -= forgotten.find(storage, lost)
-        if not lost:
+            logger.warning(f"  {file} has {len(problems) - MAX_WARNINGS:,} more such lines")
+        if not lost_labels:
             return
 
         logger.warning(
-            f"  {len(lost):,} overrides from `explore` or Python have lost their sample, and are "
-            "ignored: repeat them if it has a new key, and remove them with `undo(ID)` in Python"
+            f"  {len(lost_labels):,} overrides from `explore` or Python have lost their sample, "
+            "and are ignored: repeat them if it has a new key, and remove them with `undo(ID)` in "
+            "Python"
         )
-        shown = sorted(lost)[:MAX_LOST_LABELS]
-        keys = _find_former_keys(storage, self.inputs, shown)
+        ids = sorted(self.labels)
+        shown = [ids[index] for index in lost_labels[:MAX_LOST_LABELS]]
+        keys = _find_former_keys(self.recipe.storage, self.samples, shown)
         for id_ in shown:
             label = self.labels[id_]
-            decision = "recaption" if label.caption else "keep" if label.keep else "drop"
+            decision = "recaption" if label.caption else label.decision
             former_key = f", which had the key `{keys[id_]}`" if id_ in keys else ""
             logger.warning(f"    {decision} {id_}{former_key}")
-        if len(lost) > len(shown):
-            logger.warning(f"    and {len(lost) - len(shown):,} more")
+        if len(lost_labels) > len(shown):
+            logger.warning(f"    and {len(lost_labels) - len(shown):,} more")
 
 
-def update_overrides(
-    recipe: Recipe, samples: tuple[TableRecord, ...], run: TableAction
-) -> TableRecord | None:
-    """Apply ``run`` to the table of overrides, or return None if the dataset never had any.
+@dataclass(frozen=True)
+class AmendedSamples(Table):
+    """The samples of one source with a dataset's overrides."""
 
-    Raises:
-        ConfigError: If the recipe's file of overrides is missing or malformed.
-    """
-    table = Tables.OVERRIDES.of(recipe.dataset)
-    labels = load_override_labels(recipe)
-    lines = _read_lines(recipe)
-    if not labels and not lines and records.load_record(recipe.storage, table) is None:
-        return None
-    parts = dataset_parts(recipe.sources, samples)
-    overrides = OverridesTable(table, {}, samples, parts, labels, lines, recipe.overrides)
-    return run(recipe.storage, overrides)
+    samples: TableRecord
+    overrides: Overrides
+
+    @property
+    def table(self) -> str:
+        return self.samples.table
+
+    @property
+    def inputs(self) -> tuple[TableRecord, ...]:
+        return (self.samples,)
+
+    @property
+    def row_spec(self) -> str:
+        return self.samples.row_spec  # Another one would change the version of every row.
+
+    @property
+    def row_filter(self) -> RowFilter:
+        return RowFilter(amended_for=self.overrides.recipe.dataset)
+
+    @property
+    def fingerprint(self) -> str:
+        return self.overrides.version
+
+    def exists(self, storage: Storage) -> bool:
+        """Return whether an earlier run of the dataset has amended these samples."""
+        old = stored(storage, self)
+        return old is not None and old.row_filter == self.row_filter
+
+    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        """Return the stored record, with the current metadata of the source, such as its path."""
+        self._log_unused(old)
+        return replace(old, metadata=self.samples.metadata | {_UNUSED: old.metadata[_UNUSED]})
+
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        """Write the parts whose samples or overrides have changed, and return the new record."""
+        by_origin, problems, lost_labels = self.overrides.resolved
+        existing = set(storage.names(f"{self.table}/{PARTS}"))
+        parts = []
+        tasks = []
+        for part, path in zip(self.samples.parts, self.samples.paths(), strict=True):
+            overrides = by_origin.get(part.origin, {})
+            fingerprint = digest(part.version, repr(sorted(overrides.items())))
+            file = part_file(part.origin, fingerprint)
+            version = fingerprint if overrides else part.version
+            parts.append(replace(part, file=file, fingerprint=fingerprint, version=version))
+            if not is_finished(file, existing):
+                tasks.append((storage, path, f"{self.table}/{file}", overrides))
+        list(parallel_map(_write_amended, tasks))
+
+        unused = {"problems": problems, "lost_labels": lost_labels}
+        record = replace(
+            self.samples,
+            fingerprint=self.fingerprint,
+            parts=tuple(parts),
+            metadata=self.samples.metadata | {_UNUSED: unused},
+            inputs=lineage(self.inputs),
+            row_filter=self.row_filter,
+        )
+        # It gets no record in `runs`, where readers look for the operators of the samples.
+        save_record(storage, record)
+        self._log_unused(record)
+        return record
+
+    def _log_unused(self, record: TableRecord) -> None:
+        if self.samples is self.overrides.samples[0]:  # All sources have the same lists.
+            self.overrides.log_unused(**record.metadata[_UNUSED])
+
+
+def _write_amended(
+    storage: Storage, source: str, target: str, overrides: Mapping[str, Override]
+) -> None:
+    """Write a part of `samples` with its overrides, and then copy the digests of its rows."""
+    rows = storage.read_table(source)
+    positions = pc.index_in(rows["sample_id"], pa.array(list(overrides), pa.string()))
+    decisions = pa.array([override.decision for override in overrides.values()], pa.string())
+    captions = pa.array([override.caption for override in overrides.values()], pa.string())
+    corrected = captions.take(positions)
+    replaced = pc.if_else(corrected.is_valid(), rows["caption"], None)
+
+    caption_index = rows.column_names.index("caption")
+    caption = pc.coalesce(corrected, rows["caption"])
+    rows = rows.set_column(caption_index, rows.field(caption_index), caption)
+    amendments = (decisions.take(positions), corrected, replaced)
+    for column, values in zip(AMENDMENTS, amendments, strict=True):
+        rows = rows.append_column(column, values)
+    storage.write_part(target, rows, rows.schema, "sample_id")
+    storage.write(path_of(target), storage.read(path_of(source)))
 
 
 def load_override_labels(recipe: Recipe) -> dict[str, Override]:

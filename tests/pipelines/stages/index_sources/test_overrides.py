@@ -137,11 +137,10 @@ def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, cap
 def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     rule = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
     dataset = open_images("abc", duplicates={"prefer": ["width"]}, decide={"rules": [rule]})
-    # `a` becomes a resized copy of `c` without a caption, and is preferred for its width.
+    # `a` becomes a resized copy of `c`, and is preferred for its width.
     shutil.copy("data/a.png", "data/c.png")
     with Image.open("data/c.png") as image:
         image.resize((300, 300)).save("data/a.png")
-    Path("data/a.txt").unlink()
     assert curate(dataset)["c"] == ("rejected", "copy")
 
     # Keeping the copy does not reject the original.
@@ -240,7 +239,7 @@ def test_overrides_work_in_each_modality_until_the_sample_is_forgotten(
         dataset.recaption(first_sample.key, CAPTION)
         dataset.curate()
         assert texts(dataset) == {CAPTION} == set(dataset.df("status = 'kept'").caption)
-        assert tables_with_caption() >= {"labels", "overrides", "documents"}
+        assert tables_with_caption() >= {"labels", "samples", "documents"}
         export = Path(dataset.export("folder").path)
         assert any(CAPTION in file.read_text() for file in export.rglob("*.jsonl"))
     else:

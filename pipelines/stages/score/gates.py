@@ -1,0 +1,74 @@
+"""Which samples a score group computes: those that any reader of its table asks for.
+
+    reader                 asks for
+    the decisions          the samples that no rule has rejected so far
+    the validation split   all samples, in the groups up to the last one that duplicates compare
+
+Duplicates ask for the same as the split if a rejected sample can decide about a kept one. A
+condition that the recipe states as a group's `gate` applies in any case.
+"""
+
+from collections.abc import Iterable
+from itertools import takewhile
+
+from nextscale.pipelines.decisions.columns import GROUP_COUNTS, rule_columns
+from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
+from nextscale.pipelines.decisions.rules import RULES_GATE, Rule, may_keep_sql
+from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup, score_schemas
+from nextscale.pipelines.sources.source import Source
+
+
+def gate_sql(recipe: Recipe, source: Source, group: ScoreGroup | None) -> str | None:
+    """Return the SQL condition for the samples that a group scores, or None for all of them.
+
+    Without a ``group``, this is for the table that only hashes the samples. The recipe's rules must
+    have been validated.
+    """
+    if source.reference:  # All of its samples must be compared.
+        return None
+    may_be_kept = may_keep_sql(skipping_rules(recipe, group))
+    stated = group.gate if group and group.gate != RULES_GATE else None
+    if stated and may_be_kept:
+        return f"({stated}\n) AND ({may_be_kept})"
+    return stated or may_be_kept
+
+
+def skipping_rules(recipe: Recipe, group: ScoreGroup | None) -> tuple[Rule, ...]:
+    """Return the rules whose rejected samples no reader of a group's table asks for."""
+    position = recipe.scores.index(group) if group else 0
+    if position <= _find_last_compared(recipe) and _needs_rejected_samples(recipe):
+        is_narrowed = recipe.duplicates is not None and recipe.duplicates.gate == RULES_GATE
+        return recipe.decide.early_rules if is_narrowed else ()
+    if group is None or group.gate != RULES_GATE:
+        return recipe.decide.early_rules
+    return known_rules(recipe, rule_columns(*score_schemas(recipe)[:position]).names)
+
+
+def known_rules(recipe: Recipe, columns: Iterable[str]) -> tuple[Rule, ...]:
+    """Return the rules before the first one that needs another column, or other samples.
+
+    A later rule would change a sample's reason, or the rows that a `top` rule ranks.
+    """
+    known = {name.lower() for name in columns}
+    rules = recipe.decide.applied_rules
+    return tuple(takewhile(lambda rule: rule.keep is not None and rule.columns <= known, rules))
+
+
+def _needs_rejected_samples(recipe: Recipe) -> bool:
+    """Return whether the validation split or the duplicates ask for all samples."""
+    # Another dataset or an earlier run may have kept them, and their copies must get the same role.
+    if recipe.hold_out:
+        return True
+    duplicates = recipe.duplicates
+    if duplicates is None:
+        return False
+    rules = (*recipe.decide.rules, *recipe.caption_rules)
+    counts_copies = any(name.endswith(GROUP_COUNTS) for rule in rules for name in rule.columns)
+    return duplicates.gate == ALL_GATE or duplicates.prefers_source or counts_copies
+
+
+def _find_last_compared(recipe: Recipe) -> int:
+    """Return the position of the last group that duplicates compare. The first one has `sha256`."""
+    compared = recipe.duplicates.compared_columns if recipe.duplicates else set()
+    schemas = enumerate(score_schemas(recipe))
+    return max((number for number, schema in schemas if compared & {*schema.names}), default=0)
