@@ -23,6 +23,7 @@ import torch
 from PIL import Image, ImageDraw, ImageFont, ImageOps
 
 import nextscale
+from nextscale.examples.fit_score import create_classifier
 from nextscale.infra import cluster
 from nextscale.infra.schema import ERROR_TYPE, SAMPLES
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
@@ -32,9 +33,8 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
-from nextscale.pipelines.stages.score.fitted.fit_filter import fit_head
-from nextscale.pipelines.stages.score.fitted.stored import choose_ids, part_paths, vectors_of
 from nextscale.pipelines.stages.score.score import score_source
+from nextscale.pipelines.tools.reports.search.embeddings import choose_ids, part_paths, vectors_of
 from nextscale.pipelines.tools.reports.search.search import Searcher
 
 PART_ROWS = 100_000
@@ -130,8 +130,9 @@ def measure_learned(path: str) -> None:
         planted, results = to_matrix(embedded["embedding"])[0], []
         for seed in range(20):
             yes, no = (np.random.default_rng(seed).permutation(v) for v in (planted, others))
-            *weights, bias = fit_head(np.concatenate([yes[:30], no[:70]]), np.arange(100) < 30)
-            right, wrong = ((v @ weights + bias >= 0).sum() for v in (yes[30:], no[70:]))
+            labelled = np.concatenate([yes[:30], no[:70]])
+            head = create_classifier().fit(labelled, np.arange(100) < 30)
+            right, wrong = (head.predict(vectors).sum() for vectors in (yes[30:], no[70:]))
             results.append((right / (right + wrong), right / 50))
         precision, recall = np.mean(results, axis=0)
         print(f"{plant.__name__}: precision {precision:.2f}, recall {recall:.2f}")

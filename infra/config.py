@@ -156,6 +156,8 @@ def _suggest_key(cls: type, key: str, place: str) -> str:
     if key in SETTING_BY_TERM and cls.__module__.startswith("nextscale."):
         return f"did you mean `{SETTING_BY_TERM[key]}`?"
 
+    if key == "labels" and cls.__name__ == "Learned":
+        return "set `weights` to a file from `python examples/fit_score.py --labels CONDITION`"
     if key == "query" and "sources" in place:  # Many readers of tables have this setting.
         return "reshape the table once with DuckDB's COPY, as in docs/guides/sources.md"
 

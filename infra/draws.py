@@ -28,7 +28,6 @@ class Purpose(Enum):
     REQUEST = "request {seed} {id}"
     SUBJECT_INPUTS = "subject inputs {seed} {id}"
     CALIBRATION = "calibration {seed} {id}"
-    FILTER_LABELS = "filter labels {seed} {id}"
     SEARCH_INDEX = "search index {seed} {id}"
 
     # These choose the samples that people see, or from which numbers are estimated.

@@ -534,24 +534,6 @@ LABELS = make_schema(
     column("caption", pa.string(), "", "The corrected caption, only for the label `override`."),
 )
 
-FILTERS = make_schema(
-    column("sample_id", pa.string(), "", "The id of a sample that the filter was fitted on."),
-    column("label", pa.bool_(), "", "The sample's label from a person, or the value of `labels`."),
-    column(
-        "copies",
-        pa.int32(),
-        "",
-        "A group number that the sample shares with its duplicates, so that they are in the same "
-        "cross-validation fold.",
-    ),
-    column(
-        "score",
-        pa.float32(),
-        "0..1",
-        "The prediction of a head that was fitted without the sample and its duplicates.",
-    ),
-)
-
 CHOICES = "choices"
 """The field of a text segment with all of its alternatives, or null if it has only one text."""
 OPTIONAL_INPUTS = (CHOICES, CORRECTED)

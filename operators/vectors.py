@@ -1,8 +1,7 @@
 """Convert columns of vectors to matrices, and multiply them."""
 
-from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -10,7 +9,6 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.store.storage import Storage
 
 Matrix = NDArray[np.float32]
 Mask = NDArray[np.bool_]
@@ -97,23 +95,3 @@ def with_nulls(values: Any, has_value: Mask, type_: pa.DataType) -> pa.Array:
     """Scatter ``values`` into the rows where ``has_value`` is True. The other rows are null."""
     positions = pa.array(np.cumsum(has_value) - 1, mask=~has_value)
     return pa.array(values, type_).take(positions)
-
-
-@dataclass(frozen=True)
-class FittedFile:
-    """A file that the pipeline computes before an operator runs, such as its reference images."""
-
-    not_in_output: ClassVar[tuple[str, ...]] = ("workspace", "path")
-
-    workspace: str  # Folder or S3 prefix of the workspace.
-    path: str  # Path of the Parquet file within the workspace.
-    content: str  # Hash of the file's content.
-
-    def read(self) -> pa.Table:
-        """Return the file's rows, which are cached in this process."""
-        return _read_cached(self)
-
-
-@lru_cache(maxsize=4)
-def _read_cached(file: FittedFile) -> pa.Table:
-    return Storage(file.workspace).read_table(file.path)

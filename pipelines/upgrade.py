@@ -38,7 +38,13 @@ from nextscale.pipelines.engine.tasks import parallel_map
 
 logger = logging.getLogger(__name__)
 
-FORMER_TABLES = ("inherited_captions", "overrides")
+FORMER_TABLES = (
+    "inherited_captions",
+    "overrides",
+    "filters",
+    "reference_images",
+    "reference_texts",
+)
 """The kinds of tables that only earlier formats have. Takedowns would not reach their rows."""
 TASK_BYTES = 64 << 20  # A task converts this many bytes of answers at once.
 _ONLY_NEEDED = " as far as mixtures need them"  # Format 8 appended this to a filter's text.

@@ -33,7 +33,7 @@ from nextscale.infra.tables.names import TRACES, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
 # These tables have the path <kind>/<name>/<group>, and each group gets its own view.
-_BY_GROUP = ("filters", "scores", "duplicates")
+_BY_GROUP = ("scores", "duplicates")
 _FOOTAGE_KINDS = (*KINDS, "videos", "shots")
 # A plan's files only mark the dropped instructions of edits. A dropped prompt is a skipped segment.
 _WITHOUT_TEXT = "without_text OR (piece = 0 AND first_segment > 0)"

@@ -72,10 +72,6 @@ def name_columns(table: str) -> list[str]:
             columns.append(f"{noise_variant} AS noise_variant")
         return columns
 
-    if kind == Tables.REFERENCE_TEXTS:
-        dataset, _, score = name.rpartition("-")
-        return [f"{literal(dataset)} AS dataset", f"{literal(score)} AS score_name"]
-
     if kind == Tables.HELD_OUT:
         mixture = name.removeprefix(MIXTURE_PREFIX)
         if mixture == name:

@@ -23,9 +23,6 @@ class Tables(StrEnum):
     SHOTS = auto()  # <source>
     SAMPLES = auto()  # <source>
     LABELS = auto()
-    FILTERS = auto()  # <dataset>/<filter>
-    REFERENCE_IMAGES = auto()
-    REFERENCE_TEXTS = auto()  # <dataset>-<column>
     SCORES = auto()  # <source>/<score group>
     DUPLICATES = auto()  # <dataset>/<method>
     DECISIONS = auto()
@@ -69,7 +66,7 @@ class TableName(NamedTuple):
 
     kind: str  # A value of `Tables`.
     name: str = ""  # The name of the source, dataset, model or experiment.
-    group: str = ""  # Only filters, scores and duplicates have a group.
+    group: str = ""  # Only scores and duplicates have a group.
 
 
 def parse_table(table: str) -> TableName:
@@ -86,12 +83,7 @@ STAGES = {
         Tables.SAMPLES,
     ),
     "split_into_clips": (Tables.DURATIONS, Tables.CUTS, Tables.SHOTS),
-    "score": (
-        Tables.SCORES,
-        Tables.FILTERS,
-        Tables.REFERENCE_IMAGES,
-        Tables.REFERENCE_TEXTS,
-    ),
+    "score": (Tables.SCORES,),
     "deduplicate": (Tables.DUPLICATES,),
     "filter_and_resample": (Tables.DECISIONS,),
     "select_frames": (Tables.FRAMES,),

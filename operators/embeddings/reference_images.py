@@ -4,7 +4,8 @@ An image matches a reference if it is the same file, has a similar perceptual ha
 embedding. The strictest method that finds a match is reported.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -21,7 +22,8 @@ from nextscale.operators.image.perceptual_hash import (
     local_differences,
 )
 from nextscale.operators.operator import Operator
-from nextscale.operators.vectors import FittedFile, best_matches, to_matrix
+from nextscale.operators.references import References
+from nextscale.operators.vectors import best_matches, to_matrix
 
 _COLUMNS = {"file": ("sha256",), "hash": ("phash", "tiny_thumbnail"), "embedding": ("embedding",)}
 
@@ -40,7 +42,7 @@ class ReferenceImages(Operator):
         column("reference", pa.string(), "", "the reference that the sample matches, or null"),
         column("reference_by", pa.string(), "", "first matching method: file, hash or embedding"),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     # The reference images: files, folders or glob patterns with images, archives, or tables that
     # contain or name images.
@@ -50,8 +52,8 @@ class ReferenceImages(Operator):
     by: tuple[Literal["file", "hash", "embedding"], ...] = ("file", "hash", "embedding")
     # Minimum cosine between matching embeddings. Default: as for semantic deduplication.
     threshold: float | None = None
-    # File with the hashes and embeddings of the references. Set automatically.
-    references: FittedFile | None = None
+    # Loads the hashes and embeddings of the references. Set automatically.
+    references: References = field(default_factory=References)
 
     def __post_init__(self) -> None:
         if not self.paths:
@@ -67,12 +69,17 @@ class ReferenceImages(Operator):
             columns.extend(_COLUMNS[method])
         return (*columns, "error")
 
+    def prepare(self) -> None:
+        """Hash and embed the references, unless this machine has cached them."""
+        self.references.read()
+
+    @cached_property
+    def _reference_rows(self) -> pa.Table:
+        return self.references.read()
+
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Append the benchmark image that each row duplicates, and the method that found it."""
-        if self.references is None:
-            raise ConfigError("`reference_images` are read by `nextscale curate`: use a recipe")
-
-        references = self.references.read()
+        references = self._reference_rows
         finders = {"file": _same_files, "hash": _similar_hashes, "embedding": self._similar_content}
         names: list[str | None] = [None] * len(batch)
         methods: list[str | None] = [None] * len(batch)
@@ -85,8 +92,8 @@ class ReferenceImages(Operator):
                 names[row] = references["name"][reference_index].as_py()
                 methods[row] = method
 
-        for field, values in zip(self.writes, (names, methods), strict=True):
-            batch = batch.append_column(field, pa.array(values, field.type))
+        for written, values in zip(self.writes, (names, methods), strict=True):
+            batch = batch.append_column(written, pa.array(values, written.type))
         return batch
 
     def _similar_content(self, batch: pa.Table, references: pa.Table) -> dict[int, int]:

@@ -9,7 +9,7 @@ import re
 import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
@@ -22,8 +22,8 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.metadata_fields import parse_metadata, text_at
 from nextscale.operators.operator import Operator
+from nextscale.operators.references import References
 from nextscale.operators.text import text_probe
-from nextscale.operators.vectors import FittedFile
 from nextscale.operators.web import web_page
 
 # Chinese and Japanese have no spaces, so each of their characters counts as a word.
@@ -46,7 +46,7 @@ class ReferenceTexts(Operator):
     words must be specific to the row. Raises ConfigError for invalid parameters.
     """
 
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     # One path per benchmark: a file, folder or glob pattern with tables, archives or lines of text.
     paths: tuple[FilePath, ...]
@@ -58,7 +58,8 @@ class ReferenceTexts(Operator):
     # Recipes of images, clips and pairs always search the captions.
     of: Literal["content", "caption"] = "content"
     column: str = "reference"  # Name of the column to write.
-    references: FittedFile | None = None  # File with the benchmarks' texts. Set automatically.
+    # Loads the benchmarks' texts. Set automatically.
+    references: References = field(default_factory=References)
 
     def __post_init__(self) -> None:
         if not self.paths:
@@ -76,6 +77,10 @@ class ReferenceTexts(Operator):
         meaning = "the reference that the sample matches, or null"
         return make_schema(column(self.column, pa.string(), "", meaning))
 
+    def prepare(self) -> None:
+        """Read the references, so that a mistake in them ends the run before its work."""
+        _load_ngrams(self, self.references.identity)
+
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
         rows = batch.select([name for name in self.reads if name != "error"]).to_pylist()
@@ -85,7 +90,7 @@ class ReferenceTexts(Operator):
     def _find(self, row: dict[str, Any]) -> str | None:
         """Return the name of the first benchmark row that a sample quotes, or None."""
         words = split_words(_captions(row) if self.of == "caption" else _content(row))
-        ngrams, lengths_by_prefix = _load_ngrams(self)
+        ngrams, lengths_by_prefix = _load_ngrams(self, self.references.identity)
         # Indexed n-grams differ in length. Their first words tell which lengths to try.
         for start in range(len(words)):
             prefix = words[start : start + self.min_words]
@@ -97,16 +102,17 @@ class ReferenceTexts(Operator):
 
 
 @cache_models(2)
-def _load_ngrams(operator: ReferenceTexts) -> tuple[dict[Words, str], dict[Words, set[int]]]:
+def _load_ngrams(
+    operator: ReferenceTexts, _identity: str
+) -> tuple[dict[Words, str], dict[Words, set[int]]]:
     """Build the index of benchmark n-grams in which texts are looked up, once per process.
+
+    ``_identity`` only belongs to the key of the cache.
 
     Returns:
         A map from each n-gram to the name of its benchmark row, and a map from each prefix of
         ``min_words`` words to the lengths of the n-grams that start with it.
     """
-    if operator.references is None:
-        raise ConfigError("`reference_texts` are read by `nextscale curate`: use a recipe")
-
     # For each benchmark, map the words of a row's texts to the row's name.
     benchmarks: dict[int, dict[tuple[Words, ...], str]] = defaultdict(dict)
     for row in operator.references.read().to_pylist():

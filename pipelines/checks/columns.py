@@ -31,7 +31,6 @@ from nextscale.pipelines.stages.recaption.images import (
     prompt_scores,
 )
 from nextscale.pipelines.stages.score.blocked import check_blocklist
-from nextscale.pipelines.stages.score.fitted.fitting import check_fitted
 
 
 @singledispatch
@@ -100,7 +99,6 @@ def check_scores(recipe: Recipe) -> pa.Schema:
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         if group.gate and group.gate != RULES_GATE:
             check_condition(group.gate, rule_columns(*schemas), f"scores.{group.name}.gate")
-        check_fitted(recipe, group, rule_columns(*schemas))
         schemas.append(schema)
 
     columns = rule_columns(*schemas)

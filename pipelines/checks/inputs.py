@@ -23,7 +23,6 @@ from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
 from nextscale.pipelines.stages.recaption.images import caption_scorers, find_caption_scores
-from nextscale.pipelines.stages.score.fitted.fitting import check_references
 from nextscale.pipelines.stages.select_frames import frame_operators
 from nextscale.tokenize_offline import text
 
@@ -86,7 +85,6 @@ def _check_workspace(
     if recipe.blocklist:
         all_operators.append(recipe.blocklist)
     check_weights(tuple(all_operators))
-    check_references(score_operators)
 
     check_lease_support(recipe.storage)
     for source in recipe.sources:

@@ -6,6 +6,7 @@ from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.encoders import use_encoder, with_encoders
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
@@ -228,6 +229,15 @@ class ImageRecipe(Recipe):
             if isinstance(operator, CaptionSimilarity) and operator.of == "caption":
                 operators.append(SourceTextSimilarity(operator))
         return tuple(operators)
+
+    def _load_references(self, operator: Operator) -> Operator:
+        if not isinstance(operator, ReferenceImages):
+            return super()._load_references(operator)
+        compared = set(operator.reads)
+        writers = [item for item in self.listed_operators if compared & {*item.writes.names}]
+        # The probe decodes the images. It is enough if no other operator writes a compared column.
+        scorers = image_operators(self.probe, writers) if writers else (self.probe,)
+        return self._load_images(operator, scorers)
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return image_operators(self.probe, group.operators)

@@ -67,6 +67,7 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_expression
 from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.sources.benchmarks import BenchmarkImages, BenchmarkTexts
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes
@@ -623,11 +624,18 @@ class Recipe:
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """Return all operators that run for a group, with the steps that provide their inputs."""
         if not self.reads_stored(group):
-            return self.media_operators(group)
+            return tuple(map(self._load_references, self.media_operators(group)))
         # The group opens no media, so it reads stored embeddings instead of running its encoders.
         encoders = encoders_of(group.operators)
         feature_readers = [StoredFeatures(encoder.column) for encoder in encoders]
-        return (*feature_readers, *group.operators)
+        return (*feature_readers, *map(self._load_references, group.operators))
+
+    def _load_references(self, operator: Operator) -> Operator:
+        """Let an operator for decontamination read its benchmarks. Others stay as they are."""
+        if not isinstance(operator, ReferenceTexts):
+            return operator
+        references = BenchmarkTexts(operator.paths, operator.fields, operator.min_words)
+        return replace(operator, references=references)
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """Return a group's operators with the steps that decode the samples for this modality."""
@@ -644,7 +652,22 @@ class Recipe:
         embedding = embedders[0] if embedders else ImageEmbedding()
         scorers: dict[str, Operator] = {"hash": PerceptualHash(), "embedding": embedding}
         needed = [scorer for method, scorer in scorers.items() if method in operator.by]
-        return InnerReferences(operator, images, probe, with_encoders(needed))
+        steps = with_encoders(needed)
+        return InnerReferences(self._load_images(operator, (probe, *steps)), images, probe, steps)
+
+    def _load_images(
+        self, operator: ReferenceImages, scorers: tuple[Operator, ...]
+    ) -> ReferenceImages:
+        """Give the operator its references, which ``scorers`` hash and embed like the samples."""
+        threshold = operator.threshold
+        if threshold is None and "embedding" in operator.by:
+            model = self.model_of("embedding")
+            threshold = float(
+                default_threshold(model, "duplicate", "reference_images: `threshold`")
+            )
+        columns = tuple(name for name in operator.reads if name != "error")
+        references = BenchmarkImages(operator.paths, scorers, columns)
+        return replace(operator, references=references, threshold=threshold)
 
     def reads_stored(self, group: ScoreGroup) -> bool:
         """Return whether a group needs only stored columns, so that it opens no media files."""

@@ -44,7 +44,6 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run, Scored, select_tables
 from nextscale.pipelines.stages.inputs import SampleInput, StoredInput, passes_gate
 from nextscale.pipelines.stages.score.blocked import blocklist_phase
-from nextscale.pipelines.stages.score.fitted.fitting import fit_operator, needs_fitting
 from nextscale.pipelines.stages.score.gates import gate_sql, skipping_rules
 
 # The default for score groups that only read stored columns, where a row takes microseconds.
@@ -142,11 +141,7 @@ def score_sources(
     """
     tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
-        operators = tuple(
-            fit_operator(recipe, operator, samples, tables, run)
-            for operator in recipe.score_operators(group)
-        )
-
+        operators = recipe.score_operators(group)
         reads = frozenset(name for operator in operators for name in operator.reads)
         create_input = score_input
         if recipe.reads_stored(group):  # A group that only needs stored columns opens no media.
@@ -172,7 +167,7 @@ def score_sources(
 def _score_phase(
     group: str, pool: Pool, schema: pa.Schema, operators: tuple[Operator, ...], rows: SampleInput
 ) -> Phase:
-    """Return the phase that runs a group's fitted ``operators`` on the samples of one source."""
+    """Return the phase that runs a group's ``operators`` on the samples of one source."""
     if rows.hashes_contents:
         schema = with_content_hashes(schema)
 
@@ -215,7 +210,7 @@ def _find_followers(recipe: Recipe, group: ScoreGroup, rows: SampleInput) -> tup
     start = recipe.scores.index(group) + 1
     for later, schema in zip(recipe.scores[start:], score_schemas(recipe)[start:], strict=True):
         operators = recipe.score_operators(later)
-        if recipe.reads_stored(later) or any(map(needs_fitting, operators)):
+        if recipe.reads_stored(later):
             continue
         later_rows = replace(rows, hashes_contents=False)
         phase = _score_phase(later.name, later.pool, schema, operators, later_rows)

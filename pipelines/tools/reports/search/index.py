@@ -24,7 +24,7 @@ from nextscale.infra.tables.own_files import is_own_file, own_files
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.vectors import Matrix
 from nextscale.pipelines.engine.progress import Progress, latest_line
-from nextscale.pipelines.stages.score.fitted.stored import (
+from nextscale.pipelines.tools.reports.search.embeddings import (
     choose_ids,
     part_paths,
     read_vectors,

@@ -30,10 +30,9 @@ from nextscale.operators.operator import apply
 from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
-from nextscale.pipelines.stages.score.fitted.references import with_stored_texts
-from nextscale.pipelines.stages.score.fitted.stored import part_paths, read_ids, read_vectors
 from nextscale.pipelines.stages.score.score import group_spec
 from nextscale.pipelines.tools.pages.html import clean
+from nextscale.pipelines.tools.reports.search.embeddings import part_paths, read_ids, read_vectors
 from nextscale.pipelines.tools.reports.search.index import ROW_BITS, Index, open_index
 from nextscale.pipelines.tools.reports.search.samples import columns_of, condition_sql, samples_sql
 
@@ -78,10 +77,7 @@ class Searcher:
         self._encoder = replace(encoder, batch_rows=1) if encoder else None
         self._given = getattr(writer, "given", "")
 
-        operators = [
-            with_stored_texts(self._storage, recipe.dataset, operator)
-            for operator in recipe.score_operators(group)
-        ]
+        operators = recipe.score_operators(group)
         spec = records.row_spec({"operators": operators, **group_spec(recipe, group)})
         self._tables = [
             self._find_table(Tables.SCORES.of(source.name, group.name), spec)
@@ -93,9 +89,12 @@ class Searcher:
 
         Embeddings from another model could not be compared with the query.
         """
-        for path, record in records.load_versions(self._storage, table).items():
-            # The folder `_versions` holds records that have been replaced.
-            if record.row_spec == row_spec and "/_versions/" not in path:
+        # The version of another dataset may have other rows.
+        decisions = records.load_record(self._storage, Tables.DECISIONS.of(self._recipe.dataset))
+        settings = decisions.inputs.get(table, "") if decisions else ""
+        own = records.load_record(self._storage, table, settings)
+        for record in (own, *records.load_variants(self._storage, table)):
+            if record is not None and record.row_spec == row_spec:
                 return record
         raise ConfigError(f"{table} is missing or has other parameters: run `nextscale curate`")
 

@@ -44,7 +44,6 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, require_pools, run_dag, select_steps
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.pack.spec import PackPhase
-from nextscale.pipelines.stages.score.fitted.fitted_table import FittedTable
 from nextscale.pipelines.tools.workspace.estimate import at_scale
 from nextscale.pipelines.tools.workspace.estimate.sample import (
     MIN_GROUPS,
@@ -307,8 +306,6 @@ def _run_sample(recipe: Recipe, sample: Sample, answers_in: Storage) -> list[Pha
         elif isinstance(phase, PhaseSpec):
             record, scaled = _measure_phase(recipe, storage, phase, sample)
             add_estimate(scaled, scaled.requests)
-        elif isinstance(phase, FittedTable):  # Its rows are not samples, so they do not scale.
-            record = phase.materialize(storage)
         else:
             record = phase.materialize(storage)
             add_estimate(scale_table(storage, record, sample))

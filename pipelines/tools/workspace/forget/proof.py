@@ -17,7 +17,6 @@ import pyarrow.parquet as pq
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES, PARTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import parquet_files
 from nextscale.pipelines.engine.id_search import FILES_PER_TASK, Ids
 from nextscale.pipelines.engine.progress import Progress
@@ -30,8 +29,8 @@ _MARGIN_BYTES = 16 << 10  # Pieces overlap by this margin, which exceeds the lon
 _FEW_NAMES = 100  # A substring search is about this many times faster than a regular expression.
 _BATCH_ROWS = 16_384
 _HEX = re.compile(rb"[0-9a-f]{32,64}")
-# References must keep matching a removed image or text. Hidden folders belong to other tools.
-_SKIPPED = (f"{leases.FOLDER}/", f"{Tables.REFERENCE_IMAGES}/", f"{Tables.REFERENCE_TEXTS}/", ".")
+# Hidden folders belong to other tools.
+_SKIPPED = (f"{leases.FOLDER}/", ".")
 _NAMED = ("samples", "videos", "links", "archives")  # These kinds of tables contain keys.
 
 

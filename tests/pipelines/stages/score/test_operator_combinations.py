@@ -43,7 +43,7 @@ OPERATORS = {
     "web": ["web_text", "web_images"],
     "conversation": ["web_text", "web_images"],
 }
-# They need an earlier group or files of references: see tests/pipelines/stages/score/fitted.
+# They need an earlier group or files of references: see tests/pipelines/stages/score/stored.
 WITH_OTHER_INPUTS = "learned reference_images reference_texts inner_embeddings".split()
 # Rules can use these measures of a file with any operators.
 MEASURES = {"text": "num_chars", "web": "num_images", "conversation": "num_images"}

@@ -1,8 +1,8 @@
 """Score groups that read stored columns: topics, learned scores and references."""
 
-import logging
-import re
+import json
 import shutil
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,11 +12,11 @@ import pyarrow.compute as pc
 import pytest
 from PIL import Image
 
+from nextscale.examples import fit_score
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.sources.labels import save_labels
 from nextscale.pipelines.stages import inputs
-from nextscale.pipelines.stages.score.fitted.fit_filter import cross_validate, group_copies
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.pipelines.as_large import check_as_large
@@ -96,38 +96,44 @@ def test_the_report_warns_about_what_the_rules_remove():
     check_as_large(recipe)
 
 
-@pytest.mark.nightly
-@pytest.mark.usefixtures("curated_shapes", "without_summaries")
-def test_a_learned_score_follows_its_labels_and_forgets_a_sample(caplog):
-    caplog.set_level(logging.INFO, "nextscale")
-    add_shapes(range(50, 120))
-    labels = "CASE WHEN key < '080' THEN contains(caption, 'triangle') END"
+def fit(name, *options):
+    """Run the example, which writes ``<name>.json``."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", ["fit_score.py", "scenes.yaml", name, f"{name}.json", *options])
+        fit_score.main()
 
-    # Without labels, the score is null.
-    learned = {"use": "learned", "name": "pointed"}
-    recipe = curate_scenes(group(learned))
-    assert query(recipe, "SELECT count(pointed) FROM scores") == [(0,)]
-    assert re.search(r"`pointed` .*null.* 0 yes and 0 no", caplog.text)
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("curated_shapes", "without_summaries")
+def test_a_learned_score_follows_the_file_that_is_fitted_to_labels(capsys):
+    add_shapes(range(50, 120))
+    curate_scenes()
+    labels = ("--labels", "CASE WHEN key < '080' THEN contains(caption, 'triangle') END")
+    learned = group({"use": "learned", "name": "pointed", "weights": "pointed.json"})
+    with pytest.raises(ConfigError, match="fit_score"):
+        curate_scenes(learned)
+    with pytest.raises(SystemExit, match="0 yes and 0 no"):
+        fit("pointed")
 
     # The score learns from the first 80 shapes, and is checked on the other 40.
-    curate_scenes(group(learned | {"labels": labels}))
+    fit("pointed", *labels)
+    assert "not measured" in capsys.readouterr().out  # All are similar.
+    recipe = curate_scenes(learned)
     accuracy_sql = "avg(((pointed >= 0.5) = contains(caption, 'triangle'))::INT)"
     assert query(recipe, f"SELECT {accuracy_sql} FROM scores WHERE key >= '080'")[0][0] >= 0.9
-    assert "not measured" in caplog.text  # All are similar.
 
-    # A saved label overrides the label from SQL.
-    [(id_, label)] = query(recipe, "SELECT sample_id, label FROM filters_pointed LIMIT 1")
-    save_labels(recipe.storage, "scenes", "pointed", {id_: not label})
-    curate_scenes(group(learned | {"labels": labels}))
-    label_sql = f"SELECT label FROM filters_pointed WHERE sample_id = '{id_}'"
-    assert query(recipe, label_sql) == [(not label,)]
+    # A person's label wins against the condition, but only a new file changes the scores.
+    lowest_sql = "SELECT sample_id, pointed FROM scores WHERE key < '080' ORDER BY pointed LIMIT 1"
+    [(id_, score)] = query(recipe, lowest_sql)
+    score_sql = f"SELECT pointed FROM scores WHERE sample_id = '{id_}'"
+    save_labels(recipe.storage, "scenes", "pointed", {id_: True})
+    assert query(curate_scenes(learned), score_sql) == [(score,)]
+    fit("pointed", *labels)
+    assert query(curate_scenes(learned), score_sql)[0][0] > score
 
-    # A takedown removes the label, and the next run computes other scores.
-    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{id_}'", "--verify"]) == 0
-    assert query(recipe, label_sql) == query(recipe, "FROM labels") == []
-    scores_before = query(recipe, "SELECT pointed FROM scores ORDER BY key")
-    assert main(["curate", "scenes.yaml"]) == 0
-    assert query(recipe, "SELECT pointed FROM scores ORDER BY key") != scores_before
+    Path("pointed.json").write_text(json.dumps({"weights": [1, 2], "bias": 0}))
+    with pytest.raises(ConfigError, match="2 weights"):
+        curate_scenes(learned)
 
 
 def test_copies_do_not_raise_the_results_of_cross_validation():
@@ -137,13 +143,9 @@ def test_copies_do_not_raise_the_results_of_cross_validation():
     vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)
     labels = np.repeat(np.arange(60) % 2 == 0, 4)  # These labels cannot be learned.
 
-    def accuracy(groups):
-        return ((cross_validate(vectors, labels, groups) >= 0.5) == labels).mean()
-
     # Grouped copies give an accuracy near chance. Ungrouped copies leak their labels.
-    # Vectors with a cosine of at least 0.95 form a group. The permutation gives each its own.
-    assert accuracy(group_copies(vectors, 0.95)) < 0.7
-    assert accuracy(rng.permutation(240)) > 0.9
+    assert (fit_score.cross_validate(vectors, labels, 0.95) == labels).mean() < 0.7
+    assert (fit_score.cross_validate(vectors, labels, 0.9999) == labels).mean() > 0.9
 
 
 @pytest.mark.integration
@@ -174,16 +176,17 @@ def test_the_results_name_the_reference_image(photos):
         curate_scenes(reference)
 
 
-LEARNED = {"use": "learned", "name": "x"}
+LEARNED = {"use": "learned", "name": "x", "weights": "x.json"}
 
 
 @pytest.mark.parametrize(
     ("scores", "message"),
     [
-        ([group("image_embedding", LEARNED)], "move it to a later group"),
+        ([EMBEDDINGS, group(LEARNED | {"weights": None})], "add `weights: x.json`"),
+        ([EMBEDDINGS, group(LEARNED)], "cannot read .*x.json.*fit_score.py RECIPE x "),
         ([EMBEDDINGS, group("clarity", LEARNED)], "either media or the columns of earlier"),
         ([group(LEARNED)], "reads `embedding`, which no earlier operator writes"),
-        ([EMBEDDINGS, group(LEARNED | {"labels": "width"})], "a condition"),
+        ([EMBEDDINGS, group(LEARNED | {"labels": "width > 1"})], "set `weights`.*--labels"),
         ([EMBEDDINGS, group({"use": "reference_images", "paths": ["none"]})], "does not exist"),
     ],
 )
@@ -216,7 +219,9 @@ def test_forget_removes_a_sample_that_is_also_a_reference():
 def test_forget_uses_the_scores_of_its_own_dataset():
     # Both datasets have a score `bad`, which each learns for its own colour.
     for colour in "red", "blue":
-        learned = {"use": "learned", "name": "bad", "labels": f"contains(caption, '{colour} ')"}
+        curate_scenes()
+        fit(colour, "--labels", f"contains(caption, '{colour} ')")
+        learned = {"use": "learned", "name": "bad", "weights": f"{colour}.json"}
         recipe = curate_scenes(group(learned), dataset=colour)
         shutil.copy("scenes.yaml", f"{colour}.yaml")
     sql = "SELECT count(*) FROM samples WHERE contains(caption, '{} ')"
