@@ -21,7 +21,7 @@ from nextscale.lab.sampling.trained_model import TrainedModel
 from nextscale.packing import embedding, rope
 from nextscale.packing.embedding import cell_features
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.stages.train.train import train_config
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.export import export
 from nextscale.trainer.train import train

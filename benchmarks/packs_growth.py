@@ -35,10 +35,11 @@ from nextscale.packing.best_fit import MIN_COMPILED, best_fit
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine import tasks
+from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, Split
 from nextscale.pipelines.stages.pack import packed_versions, write_packs, write_shards
 from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.document_facts import read_facts
-from nextscale.pipelines.stages.pack.held_out import HeldOutTable, Split, validation_packs
+from nextscale.pipelines.stages.pack.pack import validation_packs
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
 SOURCE_ROWS, TOKEN_ROWS = 100_000, 2_048

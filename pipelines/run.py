@@ -42,6 +42,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.recipes.web import ConversationRecipe, WebRecipe
 from nextscale.pipelines.sources.index import Listings
@@ -49,7 +50,7 @@ from nextscale.pipelines.stages.context import STEPS, Run, SourcesChangedError, 
 from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
 )
-from nextscale.pipelines.stages.train.train import train_config, train_packs
+from nextscale.pipelines.stages.train.train import train_packs
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.summary.result import RunResult

@@ -298,6 +298,27 @@ def test_modules_of_pipelines_do_not_import_higher_layers() -> None:
                 )
 
 
+# The folders and modules of pipelines/stages/, from those that all stages share to the last one.
+STAGES = (
+    "inputs context index_sources split_into_clips score deduplicate filter_and_resample hold_out "
+    "select_frames recaption build_documents extract_codes pack train"
+).split()
+
+
+def test_no_stage_imports_a_later_one() -> None:
+    prefix = "nextscale.pipelines.stages."
+    graph = imports_of("pipelines")
+    position = {
+        module: STAGES.index(module.removeprefix(prefix).partition(".")[0])
+        for module in graph
+        if module.startswith(prefix)
+    }
+    assert set(position.values()) == set(range(len(STAGES)))
+    for module, own in position.items():
+        later = [name for name in graph[module] if position.get(name, 0) > own]
+        assert not later, f"{module} imports {later}"
+
+
 def test_find_cycle_returns_the_modules_of_a_cycle() -> None:
     assert find_cycle({"a": {"b"}, "b": {"c"}, "c": set()}) == []
     assert set(find_cycle({"a": {"b"}, "b": {"c"}, "c": {"a"}})) == {"a", "b", "c"}

@@ -22,8 +22,8 @@ from nextscale.lab.sampling.trained_model import Generation, TrainedModel
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.run import run
-from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.commands.cli import show_messages
 from nextscale.trainer.export import export, is_exported
 

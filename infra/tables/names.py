@@ -61,6 +61,11 @@ TOKENIZING = (Tables.FEATURES, Tables.TOKENS)
 """The kinds of tables that the step `tokenize` computes."""
 
 
+def noise_variant_table(name: str, noise_variant: int = 0) -> str:
+    """Return the table of a noise variant: ``tokens/<name>``, ``tokens/<name>-r1`` and so on."""
+    return Tables.TOKENS.of(f"{name}-r{noise_variant}") if noise_variant else Tables.TOKENS.of(name)
+
+
 class TableName(NamedTuple):
     """The parts of a table's name."""
 
@@ -110,7 +115,7 @@ MIX = "_mix.json"
 MIX_COUNTS = "_counts.json"
 """The file in each folder of packs with the counts from which `MIX` is computed."""
 DRAWS = "_draws"
-"""The folder in a table of held-out samples that remembers the split (see `pack.held_out`)."""
+"""The folder in a table of held-out samples that remembers the split (see `stages.hold_out`)."""
 OUTDATED = "outdated"
 """The folder in packs that lists the documents which a later run has removed from them.
 

@@ -35,7 +35,7 @@ from nextscale.lab.sampling.trained_model import Generation, TrainedModel
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.engine.session import default_gpus
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.train.train import train_config
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.tools.pages.thumbnails import thumbnail
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.export import export, is_exported

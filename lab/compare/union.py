@@ -28,8 +28,8 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases, update_tokens
+from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, Split, load_split
 from nextscale.pipelines.stages.inputs import KnownCodesInput
-from nextscale.pipelines.stages.pack.held_out import HeldOutTable, Split, load_split
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
 

@@ -15,7 +15,7 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.stages.train.train import train_config
+from nextscale.pipelines.recipes.training import train_config
 
 LOSSES = ("image_loss", "text_loss", "loss_rise_with_wrong_caption")
 HOLD_OUT = 0.05  # The held-out fraction for a recipe without `hold_out`.

@@ -16,12 +16,12 @@ from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.mixing.components import dataset_names, distinct_datasets
+from nextscale.pipelines.mixing.tables import check_names, dataset_of
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture, load_component_recipe, load_dataset_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check
 from nextscale.pipelines.stages.extract_codes.token_tables import chat_recipe
-from nextscale.pipelines.stages.pack.mixture import check_names, dataset_of
 from nextscale.pipelines.stages.pack.noise_variants import IMAGE_METADATA, SHARED
 from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions
 

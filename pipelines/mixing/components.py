@@ -21,6 +21,14 @@ from nextscale.pipelines.engine.table import (
     stored,
 )
 from nextscale.pipelines.mixing.needed import select_needed
+from nextscale.pipelines.mixing.removals import count_removals
+from nextscale.pipelines.mixing.tables import (
+    dataset_of,
+    held_out_of,
+    load_component,
+    mixture_table,
+    validation_table,
+)
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent, load_dataset_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -39,15 +47,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
 )
 from nextscale.pipelines.stages.extract_codes.token_tables import chat_phases
 from nextscale.pipelines.stages.pack.count_mix import write_mix
-from nextscale.pipelines.stages.pack.mixture import (
-    dataset_of,
-    held_out_of,
-    load_component,
-    mixture_table,
-    validation_table,
-)
 from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction
-from nextscale.pipelines.stages.pack.removals import count_removals
 from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score

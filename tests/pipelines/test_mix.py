@@ -26,7 +26,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.lab.tokenizer_training.image_sources import open_documents
 from nextscale.pipelines.mixtures import mix
-from nextscale.pipelines.stages.pack import split_roles
+from nextscale.pipelines.stages.hold_out import split_roles
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

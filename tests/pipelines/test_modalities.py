@@ -22,7 +22,7 @@ from nextscale.pipelines.run import DAGS, check
 from nextscale.pipelines.sources.modalities.texts import Texts
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
-from nextscale.pipelines.stages.pack.held_out import held_out_table
+from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
 from nextscale.pipelines.tools.reports.explain import explain
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.pipelines.tools.reports.stats import dataset_stats

@@ -12,7 +12,7 @@ from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.stages.train.train import train_config
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales

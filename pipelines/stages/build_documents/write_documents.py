@@ -6,7 +6,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import list_sources
 from nextscale.pipelines.stages.context import Documents, Run, SourcesChangedError
-from nextscale.pipelines.stages.pack.held_out import held_out_table
+from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
 from nextscale.pipelines.stages.score.blocked import require_no_blocked_data
 
 

@@ -6,14 +6,13 @@ from dataclasses import replace
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FEATURES, TOKENS
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import Tables, noise_variant_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
 from nextscale.pipelines.stages.inputs import DocumentInput, FeaturesInput, KnownCodesInput
-from nextscale.pipelines.stages.pack.noise_variants import noise_variant_table
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.extract_features import ExtractFeatures
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

@@ -16,14 +16,9 @@ from numpy.typing import NDArray
 
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.stages.pack.spec import PackComponent
-
-HELD_OUT_VERSIONS = "versions_by_origin"
-"""The metadata key under which a held-out table stores a digest per source part, by its origin.
-
-The digest covers the part's held-out samples. Parts without any have no entry.
-"""
 
 
 @dataclass(frozen=True)

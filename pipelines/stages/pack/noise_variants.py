@@ -14,7 +14,6 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import STORED_COUNTS, Vocabulary
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 
 SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size")
@@ -33,11 +32,6 @@ def vocabulary_of(tokens: TableRecord) -> Vocabulary:
     return Vocabulary(
         metadata["num_codes"], metadata["text_vocab_size"], bitwise=metadata.get("bitwise", False)
     )
-
-
-def noise_variant_table(name: str, noise_variant: int = 0) -> str:
-    """Return the table of a noise variant: ``tokens/<name>``, ``tokens/<name>-r1`` and so on."""
-    return Tables.TOKENS.of(f"{name}-r{noise_variant}") if noise_variant else Tables.TOKENS.of(name)
 
 
 def find_differences(

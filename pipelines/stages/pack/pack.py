@@ -7,17 +7,19 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, hide_table
 from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
+from nextscale.pipelines.engine.table import is_up_to_date, stored
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.pack.count_mix import write_mix
-from nextscale.pipelines.stages.pack.held_out import is_empty, validation_packs
 from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
+from nextscale.pipelines.stages.pack.selection import has_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.stages.pack.write_packs import PackTable, code_dim_of
-from nextscale.pipelines.stages.train.train import train_config
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)
@@ -36,7 +38,7 @@ def pack(run: Run[Recipe], documents: Documents, tokens: Sequence[TableRecord]) 
     packs = pack_table(recipe, documents, *tokens)
     run.update(packs)
     validation = validation_packs(recipe.validation_name, packs)
-    has_validation = bool(recipe.hold_out) and not is_empty(recipe.storage, validation)
+    has_validation = bool(recipe.hold_out) and not _is_empty(recipe.storage, validation)
     if has_validation:
         run.update(validation)
     if run.is_dry:
@@ -97,3 +99,28 @@ def _trained_shape(recipe: Recipe, tokens: TableRecord) -> ModelShape:
         vocabulary = replace(vocabulary, text_size=count_text_ids(recipe.storage, tokens))
     is_latent = isinstance(recipe.tokenizer, Latent)
     return settings.model.shape(vocabulary, code_dim_of(recipe.tokenizer), is_latent)
+
+
+def validation_packs(name: str, training: PackTable) -> PackTable:
+    """Describe the validation packs that go with the ``training`` packs.
+
+    They contain each validation document once, and always with its prompt.
+    """
+    components = tuple(component.validation for component in training.components)
+    return replace(
+        training,
+        name=name,
+        components=components,
+        slicing=replace(training.slicing, drop_captions=0.0),
+        num_tokens=None,
+        exclude=(),
+        append=False,
+    )
+
+
+def _is_empty(storage: Storage, validation: PackTable) -> bool:
+    """Return whether a dataset's validation packs would have no document."""
+    if is_up_to_date(validation, stored(storage, validation)):
+        return False
+    [component] = validation.components
+    return not has_documents(storage, component, validation.packing.token_cap)

@@ -40,7 +40,7 @@ from nextscale.pipelines.stages.pack.packed_versions import (
 )
 from nextscale.pipelines.stages.pack.plan import plan_packs, selected_folder
 from nextscale.pipelines.stages.pack.provenance import write_provenance
-from nextscale.pipelines.stages.pack.purge_packs import remove_outdated
+from nextscale.pipelines.stages.pack.remove_documents import remove_outdated
 from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, codebook_of, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import Latent

@@ -12,13 +12,13 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from nextscale.infra.config import Overrides, build, load
+from nextscale.infra.config import Overrides, load
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.names import PINS, Tables
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import TableRecord, load_record, load_versions
+from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.infra.waiting import announce_if_slow
@@ -27,6 +27,7 @@ from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import check_kind
+from nextscale.pipelines.recipes.training import first_folder, load_pinned_packs, train_config
 
 if TYPE_CHECKING:
     # Most commands import this module, but only a few need the trainer's settings, and training on
@@ -63,77 +64,6 @@ def train_decoder(name: str, overrides: Overrides = ()) -> str:
     return train_packs(recipe, packs)
 
 
-def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainConfig | None":
-    """Return the trainer's settings, or None if the recipe has no ``train`` section.
-
-    Each version of the packs has its own output folder. Without ``packs``, the folder's name is a
-    placeholder, which is enough to validate the section. Raises ConfigError if it is invalid.
-    """
-    if recipe.train is None:
-        return None
-    from nextscale.trainer.config import TrainConfig
-
-    settings = dict(recipe.train)
-    if "codebook" in settings:
-        raise ConfigError(
-            "train.codebook is set by the recipe's own packs and tokenizer: remove it"
-        )
-
-    packs = _load_packs_override(recipe) or packs
-    # The folder of the first pack file names the version.
-    version = _first_folder(packs) if packs else "v"
-    output = settings.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
-    settings["output"] = f"{output}/{version}"
-
-    # The trainer gets the whole table, because later folders contain appended packs.
-    settings.setdefault("packs", recipe.storage.path(Tables.PACKS.of(recipe.tokens_name)))
-    if recipe.hold_out and not (packs and _holds_out_nothing(recipe, packs)):
-        settings.setdefault(
-            "validation_packs", recipe.storage.path(Tables.PACKS.of(recipe.validation_name))
-        )
-    return build(TrainConfig, settings, "train")
-
-
-def _holds_out_nothing(recipe: "Recipe", packs: TableRecord) -> bool:
-    """Return whether `hold_out` was applied to the current packs, but selected no document."""
-    if recipe.train and "packs" in recipe.train:  # Earlier packs have their own validation packs.
-        return False
-    held_out = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
-    # `curate` also computes the split, and the packs may then still be those from before it.
-    if held_out is None or packs.inputs.get(held_out.table) != held_out.settings:
-        return False
-    return load_record(recipe.storage, Tables.PACKS.of(recipe.validation_name)) is None
-
-
-def _first_folder(packs: TableRecord) -> str:
-    """Return the version name of packs, which is the folder of their first file.
-
-    Appended packs go into other folders, so appending does not change this name.
-    """
-    return packs.parts[0].file.partition("/")[0]
-
-
-def _load_packs_override(recipe: "Recipe") -> TableRecord | None:
-    """Return the older version of the packs that ``train.packs`` selects, or None if it is unset.
-
-    Raises ConfigError unless the setting is the path of a pin, which an earlier run has written to
-    keep its version of this recipe's packs.
-    """
-    if recipe.train is None or "packs" not in recipe.train:
-        return None
-
-    storage = recipe.storage
-    table = Tables.PACKS.of(recipe.tokens_name)
-    given = recipe.train["packs"]
-    for path in list_pins(storage, table):
-        if storage.path(path) == given:
-            return load_versions(storage, table)[path]
-    raise ConfigError(
-        f"train.packs is set by the recipe's own packs and tokenizer: remove `{given}`, or resume "
-        f"on earlier packs with the full path of a file in {storage.path(table)}/{PINS}"
-    )
-
-
 def _log_earlier_runs(storage: Storage, packs: TableRecord) -> None:
     """Log how to resume the runs of a recipe whose packs were since replaced.
 
@@ -147,7 +77,7 @@ def _log_earlier_runs(storage: Storage, packs: TableRecord) -> None:
     paths_by_size = sorted(run_by_pin, key=lambda path: records[path].num_rows)
     latest_pin_of_run = {run_by_pin[path]: path for path in paths_by_size}
     for run, path in latest_pin_of_run.items():
-        version = _first_folder(records[path])
+        version = first_folder(records[path])
         is_recipe_run = run.endswith(version)  # A recipe names each run's folder after the version.
         if is_recipe_run and not packs.parts[0].file.startswith(version):
             # The current packs are in another folder, so they have replaced this run's packs.
@@ -167,7 +97,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
     assert recipe.tokenize is not None
     forgotten.require_finished(recipe.storage)  # An unfinished takedown blocks training.
 
-    packs = _load_packs_override(recipe) or packs
+    packs = load_pinned_packs(recipe) or packs
     for name, value in recipe.tokenize.operator.metadata.items():
         if packs.metadata.get(name, value) != value:
             raise ConfigError(
@@ -248,7 +178,7 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     """Return whether the run on these packs is missing, partial or done, according to its log."""
     config = train_config(recipe, packs)
     assert config is not None
-    packs = _load_packs_override(recipe) or packs  # The recipe may select older packs.
+    packs = load_pinned_packs(recipe) or packs  # The recipe may select older packs.
     name = f"train/{recipe.tokens_name}"
     output = Storage(config.output)
     if not output.exists(LOG):

@@ -23,6 +23,7 @@ from nextscale.infra.sql.results import is_loss
 from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, canonical
 from nextscale.pipelines.engine.progress import Progress
@@ -35,8 +36,7 @@ from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.sources.source import all_modalities
-from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
-from nextscale.pipelines.stages.pack.held_out import held_out_table
+from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
 from nextscale.pipelines.tools.export.card import write_card

@@ -5,7 +5,7 @@ from typing import Any
 
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.mixing.components import MixResult
-from nextscale.pipelines.stages.pack.removals import format_removals
+from nextscale.pipelines.mixing.removals import format_removals
 from nextscale.pipelines.summary.mix import mix_warnings
 
 

@@ -17,13 +17,12 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.sequence.schedules import Schedule
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import Tables, noise_variant_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.stages.pack.noise_variants import noise_variant_table
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports.contact_sheets import image_uri, shrink

@@ -24,7 +24,7 @@ from nextscale.packing.packs import Pack, Packs, open_packs, read_pack
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.stages.pack.pack_tokenizer import calibrated_tokenizer
-from nextscale.pipelines.stages.pack.purge_packs import coefficients_of
+from nextscale.pipelines.stages.pack.remove_documents import coefficients_of
 from nextscale.pipelines.tools.pages import html
 from nextscale.pipelines.tools.pages.templates import TEMPLATES
 from nextscale.pipelines.tools.reports.contact_sheets import image_uri, shrink

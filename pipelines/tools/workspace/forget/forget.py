@@ -34,13 +34,7 @@ from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.selection import is_in_source
-from nextscale.pipelines.stages.pack.purge_packs import (
-    affected_packs,
-    expect_documents_again,
-    pack_folders,
-    purge_packs,
-    unfinished_files,
-)
+from nextscale.pipelines.stages.pack.remove_documents import affected_packs, erase_documents
 from nextscale.pipelines.summary.subset import stored_subsets
 from nextscale.pipelines.tools.export.shards import EXPORTS, exports_elsewhere
 from nextscale.pipelines.tools.pages.html import is_own_page
@@ -62,6 +56,11 @@ from nextscale.pipelines.tools.workspace.forget.purge_exports import (
     affected_exports,
     purge_exports,
     purge_hashes,
+)
+from nextscale.pipelines.tools.workspace.forget.purge_packs import (
+    expect_documents_again,
+    pack_folders,
+    unfinished_files,
 )
 from nextscale.pipelines.tools.workspace.forget.purge_tables import (
     affected_files,
@@ -473,7 +472,7 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
         affected_by_folder = (affected_packs(storage, path, removal.documents) for path in folders)
         if removal.returning and any(affected_by_folder):
             expect_documents_again(storage, table)
-        purge_packs(storage, table, folders, removal.documents)
+        erase_documents(storage, table, folders, removal.documents)
     index.purge_indexes(storage, replaced_files)
 
     write_catalog(storage)  # The old catalog refers to the files that are deleted next.

@@ -1,6 +1,6 @@
 """Remove documents from the traces of training runs, and name the checkpoints that have seen them.
 
-Both need the plans of the packs, so they come before `purge_packs`.
+Both need the plans of the packs, so they come before `erase_documents`.
 """
 
 import os

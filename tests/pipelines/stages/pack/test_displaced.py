@@ -16,9 +16,9 @@ from PIL import Image
 import nextscale
 from nextscale.infra.schema import HELD_OUT, doc_id
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.whole_table import write_rows
-from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.stages.pack.packed_versions import find_outdated
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from tests.pipelines.mix_audit.project import TOKENIZER

@@ -10,13 +10,13 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Image, Text
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import noise_variant_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.stages.pack.noise_variants import (
     SHARED,
     check_metadata,
     find_mismatch,
     has_images,
-    noise_variant_table,
 )
 from tests.schedules import first_scales
 

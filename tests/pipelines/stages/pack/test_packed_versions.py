@@ -13,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, HELD_OUT, digest
 from nextscale.infra.sequence.layout import Text
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.names import DRAWS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.tables.versions import remove_unused
@@ -23,16 +24,15 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
 from nextscale.pipelines.stages.pack import packed_versions
-from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
-from nextscale.pipelines.stages.pack.held_out import held_out_table
-from nextscale.pipelines.stages.pack.purge_packs import (
-    expect_documents_again,
-    pack_folders,
-    purge_packs,
-)
+from nextscale.pipelines.stages.pack.remove_documents import erase_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.pipelines.tools.workspace.forget.purge_packs import (
+    expect_documents_again,
+    pack_folders,
+)
 from tests.pipelines.projects import stored_pack_table
 
 TABLE = "packs/texts"
@@ -161,7 +161,7 @@ def test_a_document_is_added_when_it_gets_a_repeat(pack):
 def test_a_purged_document_is_packed_again_if_its_block_still_has_it(storage, pack):
     """Each argument of `pack` is a block, and each letter is a document."""
     pack("abc", "de")
-    purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
+    erase_documents(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
     assert pack("abc", "de", "f") == "abcdef"
 
 
@@ -169,7 +169,7 @@ def test_rebuilt_packs_contain_a_document_that_returns_unchanged_after_a_takedow
     """Each argument of `pack` is a block, and each letter is a document."""
     pack("abc", "de", append=False)
     expect_documents_again(storage, TABLE)
-    purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
+    erase_documents(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
     assert packed_letters(storage) == "bcde"
     assert pack("abc", "de", append=False) == "abcde"
 

@@ -15,9 +15,11 @@ from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing import index
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.stages.pack import purge_packs, write_packs, write_shards
+from nextscale.pipelines.stages.pack import write_packs, write_shards
+from nextscale.pipelines.stages.pack.remove_documents import erase_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.tools.workspace.forget.documents import find_documents
+from nextscale.pipelines.tools.workspace.forget.purge_packs import pack_folders
 from tests.pipelines.projects import command, save_image, save_recipe, select
 
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # webdataset's own
@@ -68,8 +70,8 @@ def stored_shards(storage):
 
 
 def forget(storage, sample):
-    folders = purge_packs.pack_folders(storage, TABLE)
-    purge_packs.purge_packs(storage, TABLE, folders, find_documents(storage, [sample]))
+    folders = pack_folders(storage, TABLE)
+    erase_documents(storage, TABLE, folders, find_documents(storage, [sample]))
 
 
 @pytest.mark.parametrize("outdated", ["remove", "rebuild"])
@@ -108,7 +110,7 @@ def test_a_takedown_reaches_replaced_shards(storage, pack, letter):
     forget(storage, letter)
 
     assert letter not in read_ids(stored_shards(storage))
-    [folder] = purge_packs.pack_folders(storage, TABLE)
+    [folder] = pack_folders(storage, TABLE)
     for card_folder in (TABLE, folder):
         assert read_ids(list_shards(storage.path(card_folder))) == "bc".replace(letter, "")
 

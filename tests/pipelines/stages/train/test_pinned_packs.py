@@ -15,12 +15,14 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import open_packs
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.stages.pack.purge_packs import pack_folders, purge_packs, unfinished_files
+from nextscale.pipelines.recipes.training import train_config
+from nextscale.pipelines.stages.pack.remove_documents import erase_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.stages.train.train import train_config, train_packs
+from nextscale.pipelines.stages.train.train import train_packs
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.forget.documents import find_documents
+from nextscale.pipelines.tools.workspace.forget.purge_packs import pack_folders, unfinished_files
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.pinned_packs import pin_or_warn, refuse_replaced_packs
 from nextscale.trainer.train import train
@@ -54,7 +56,7 @@ def gc(storage, *options):
 
 
 def forget(storage, sample):
-    purge_packs(storage, TABLE, pack_folders(storage, TABLE), find_documents(storage, [sample]))
+    erase_documents(storage, TABLE, pack_folders(storage, TABLE), find_documents(storage, [sample]))
 
 
 def letters_in(path):

@@ -23,11 +23,12 @@ from nextscale.packing.packs import open_packs
 from nextscale.packing.reader import PackStream
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.stages.pack.purge_packs import pack_folders, purge_packs
+from nextscale.pipelines.stages.pack.remove_documents import erase_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.workspace.forget.documents import find_documents
+from nextscale.pipelines.tools.workspace.forget.purge_packs import pack_folders
 from nextscale.pipelines.tools.workspace.forget.purge_traces import (
     describe_trained_runs,
     purge_traces,
@@ -193,7 +194,7 @@ def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     def forget(sample):
         documents = find_documents(storage, [sample])
         purge_traces(storage, documents)
-        purge_packs(storage, TABLE, pack_folders(storage, TABLE), documents)
+        erase_documents(storage, TABLE, pack_folders(storage, TABLE), documents)
 
     # Step 1 reads 12345, of which 5 is then forgotten. Steps 2 to 4 read the changed packs.
     pack("12345")

@@ -15,8 +15,8 @@ import nextscale
 from nextscale.examples.demo.clips import BUNNY, read_packaged_video
 from nextscale.infra.tables.records import load_record
 from nextscale.packing.embedding import initial_vectors
+from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.stages.pack.write_packs import code_dim_of
-from nextscale.pipelines.stages.train.train import train_config
 from nextscale.pipelines.tools.reports.report import write_report
 from nextscale.tokenize_offline.protocol import codebook_of
 from nextscale.tokenize_offline.tokenizers.latent import Latent

@@ -16,7 +16,7 @@ from PIL import Image
 import nextscale
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.run import curate as curate_recipe
-from nextscale.pipelines.stages.pack.held_out import held_out_table
+from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
 from nextscale.pipelines.tools.commands.cli import main
 
 SIZES = [(120, 80), (80, 120), (90, 90)]

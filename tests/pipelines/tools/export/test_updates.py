@@ -18,7 +18,7 @@ from nextscale.infra.errors import ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.stages.pack import held_out
+from nextscale.pipelines.stages.hold_out import hold_out
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.export.formats import WRITERS
@@ -121,7 +121,7 @@ def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
     ids = [recipe.storage.read_table(path)["sample_id"].to_pylist() for path in samples.paths()]
     [part] = [number for number, some in enumerate(ids) if sample_id in some]
     roles = pa.table({"part": [part], "sample_id": [sample_id], "role": ["validation"]})
-    monkeypatch.setattr(held_out, "choose_roles", lambda *_: roles)
+    monkeypatch.setattr(hold_out, "choose_roles", lambda *_: roles)
 
     # Five of the six images remain for training, and only one of the two shards is rewritten.
     assert export_dataset(recipe, output=OUT).num_examples == 5

@@ -16,9 +16,8 @@ import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIX, MIX_COUNTS, OUTDATED, REPLACED_SHARDS
-from nextscale.infra.tables.own_files import own_files, own_parquet_files
+from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import (
-    LACKS_ROWS,
     TableRecord,
     load_record,
     load_versions,
@@ -38,7 +37,7 @@ from nextscale.pipelines.stages.pack.dataset_card import (
     write_card,
     write_table_card,
 )
-from nextscale.pipelines.stages.pack.packed_versions import COMPLETE, VERSIONS
+from nextscale.pipelines.stages.pack.packed_versions import VERSIONS
 
 _LISTINGS = ("plan", VERSIONS)  # These subfolders list the packed documents.
 FirstRepeats = Mapping[str, int]
@@ -70,30 +69,7 @@ def _is_removed(documents: FirstRepeats, doc_id: str, repeat: int) -> bool:
     return doc_id in documents and repeat >= documents[doc_id]
 
 
-def unfinished_files(storage: Storage, table: str) -> Iterator[str]:
-    """Yield the files that a killed run or `gc` has left in a pack table.
-
-    They may contain any document, so a takedown must delete them.
-    """
-    complete = pack_folders(storage, table)
-    for name in storage.names(table):
-        # Packs are in version folders, which are named `v-<hash>`.
-        if not name.startswith("v-"):
-            continue
-        folder = f"{table}/{name}"
-        if folder in complete:
-            for temporary in ("_shuffle", "_units", "_plan"):
-                yield from own_files(storage, f"{folder}/{temporary}")
-        else:
-            yield from own_files(storage, folder)
-
-
-def pack_folders(storage: Storage, table: str) -> list[str]:
-    """Return a table's folders with complete packs, including earlier and pinned versions."""
-    return sorted(_records_by_folder(storage, table))
-
-
-def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
+def records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
     """Map each folder with complete packs to the record of a table version that includes it."""
     records = {}
     for record in load_versions(storage, table).values():
@@ -104,29 +80,15 @@ def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
     return records
 
 
-def expect_documents_again(storage: Storage, table: str) -> None:
-    """Make the next run compare packs with their tokens, before a takedown removes documents.
-
-    Otherwise, it would not add those that return unchanged.
-    """
-    record = load_record(storage, table)
-    if record:
-        # The count gives rebuilt packs another folder than those that have lost the documents.
-        changes = {LACKS_ROWS: True, "num_purges": record.metadata.get("num_purges", 0) + 1}
-        outdated = replace(record, metadata=record.metadata | changes)
-        storage.write_json(f"{table}/_table.json", asdict(outdated))
-        storage.remove(f"{table}/{COMPLETE}")
-
-
-def purge_packs(
+def erase_documents(
     storage: Storage, table: str, folders: Sequence[str], documents: frozenset[str]
 ) -> None:
-    """Remove all repeats of some documents from packs, for a takedown.
+    """Remove all repeats of some documents from packs, and keep no replaced shard.
 
     Args:
         storage: The workspace.
         table: The pack table, ``packs/<name>``.
-        folders: The table's folders to remove them from (see `pack_folders`).
+        folders: The table's folders to remove them from.
         documents: The doc_ids to remove.
     """
     all_repeats = dict.fromkeys(documents, 0)
@@ -203,7 +165,7 @@ def _remove_repeats(
             storage.remove(f"{table}/{MIX}")
             # The new index needs the cost model of the run that wrote this folder. Search all table
             # versions, because disabled validation packs have no current version.
-            run = run_of(storage, _records_by_folder(storage, table)[folder])
+            run = run_of(storage, records_by_folder(storage, table)[folder])
             if not run:  # That run's record was removed, so use the current version's run.
                 _, run = load_run(storage, table)
             coefficients = coefficients_of(run)

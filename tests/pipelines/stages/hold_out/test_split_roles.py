@@ -10,8 +10,8 @@ from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, save_record
-from nextscale.pipelines.stages.pack import split_roles
-from nextscale.pipelines.stages.pack.split_roles import SplitPart, choose_roles
+from nextscale.pipelines.stages.hold_out import split_roles
+from nextscale.pipelines.stages.hold_out.split_roles import SplitPart, choose_roles
 
 TABLE = "held_out/d"
 SHARE = 0.2

@@ -1,4 +1,4 @@
-"""Choose the validation samples and their related samples. `held_out` describes the split.
+"""Choose the validation samples and their related samples. `hold_out` describes the split.
 
 A *link* is the hash of a split key, of a file or of a group of duplicates. Samples with an equal
 link are related. The steps run on Ray Data, or in a loop for a small dataset:

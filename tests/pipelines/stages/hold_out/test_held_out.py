@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.stages.pack.held_out import HeldOutTable, load_split
+from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, load_split
 from tests.pipelines.projects import (
     COPY_RULE,
     command,

@@ -1,4 +1,4 @@
-"""Hold samples out of the training packs, and pack them for validation.
+"""Choose the samples that are held out of the training packs, for validation.
 
 A hash of a sample's *split key* decides whether it is held out. By default, the key identifies its
 file, its video, the first input of an edit, or the first image of a conversation. The split thus
@@ -28,17 +28,15 @@ from nextscale.infra.schema import HELD_OUT, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import connect_in_memory, literal, scan, scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, fingerprint
 from nextscale.pipelines.decisions.values import value_sql
-from nextscale.pipelines.engine.table import is_up_to_date, load_existing, load_input, stored
+from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import find_modality
-from nextscale.pipelines.stages.pack.blocks import HELD_OUT_VERSIONS
-from nextscale.pipelines.stages.pack.selection import has_documents
-from nextscale.pipelines.stages.pack.split_roles import SplitPart, choose_roles
-from nextscale.pipelines.stages.pack.write_packs import PackTable
+from nextscale.pipelines.stages.hold_out.split_roles import SplitPart, choose_roles
 
 logger = logging.getLogger(__name__)
 
@@ -268,28 +266,3 @@ def held_out_table(recipe: Recipe) -> HeldOutTable:
     """Describe the held-out table of a recipe, whose decisions must be up to date."""
     split = load_split(recipe.storage, recipe.dataset, recipe.hold_out, recipe.hold_out_by)
     return HeldOutTable.from_splits(Tables.HELD_OUT.of(recipe.dataset), (split,))
-
-
-def validation_packs(name: str, training: PackTable) -> PackTable:
-    """Describe the validation packs that go with the ``training`` packs.
-
-    They contain each validation document once, and always with its prompt.
-    """
-    components = tuple(component.validation for component in training.components)
-    return replace(
-        training,
-        name=name,
-        components=components,
-        slicing=replace(training.slicing, drop_captions=0.0),
-        num_tokens=None,
-        exclude=(),
-        append=False,
-    )
-
-
-def is_empty(storage: Storage, validation: PackTable) -> bool:
-    """Return whether a dataset's validation packs would have no document."""
-    if is_up_to_date(validation, stored(storage, validation)):
-        return False
-    [component] = validation.components
-    return not has_documents(storage, component, validation.packing.token_cap)

@@ -6,19 +6,15 @@ from itertools import combinations
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, noise_variant_table, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
+from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, load_split
 from nextscale.pipelines.stages.inputs import DocumentInput
-from nextscale.pipelines.stages.pack.held_out import HeldOutTable, load_split, validation_packs
-from nextscale.pipelines.stages.pack.noise_variants import (
-    check_metadata,
-    has_images,
-    noise_variant_table,
-    vocabulary_of,
-)
+from nextscale.pipelines.stages.pack.noise_variants import check_metadata, has_images, vocabulary_of
+from nextscale.pipelines.stages.pack.pack import validation_packs
 from nextscale.pipelines.stages.pack.prefixes import identify_prefix
 from nextscale.pipelines.stages.pack.selection import has_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent

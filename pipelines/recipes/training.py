@@ -1,0 +1,84 @@
+"""The trainer's settings that follow from a recipe's section ``train``, and from its packs."""
+
+from typing import TYPE_CHECKING
+
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables.names import PINS, Tables
+from nextscale.infra.tables.pins import list_pins
+from nextscale.infra.tables.records import TableRecord, load_record, load_versions
+
+if TYPE_CHECKING:  # Training on given packs does not need the packages of recipes.
+    from nextscale.pipelines.recipes.recipe import Recipe
+    from nextscale.trainer.config import TrainConfig
+
+
+def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainConfig | None":
+    """Return the trainer's settings, or None if the recipe has no ``train`` section.
+
+    Each version of the packs has its own output folder. Without ``packs``, the folder's name is a
+    placeholder, which is enough to validate the section. Raises ConfigError if it is invalid.
+    """
+    if recipe.train is None:
+        return None
+    from nextscale.trainer.config import TrainConfig
+
+    settings = dict(recipe.train)
+    if "codebook" in settings:
+        raise ConfigError(
+            "train.codebook is set by the recipe's own packs and tokenizer: remove it"
+        )
+
+    packs = load_pinned_packs(recipe) or packs
+    # The folder of the first pack file names the version.
+    version = first_folder(packs) if packs else "v"
+    output = settings.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
+    settings["output"] = f"{output}/{version}"
+
+    # The trainer gets the whole table, because later folders contain appended packs.
+    settings.setdefault("packs", recipe.storage.path(Tables.PACKS.of(recipe.tokens_name)))
+    if recipe.hold_out and not (packs and _holds_out_nothing(recipe, packs)):
+        settings.setdefault(
+            "validation_packs", recipe.storage.path(Tables.PACKS.of(recipe.validation_name))
+        )
+    return build(TrainConfig, settings, "train")
+
+
+def _holds_out_nothing(recipe: "Recipe", packs: TableRecord) -> bool:
+    """Return whether `hold_out` was applied to the current packs, but selected no document."""
+    if recipe.train and "packs" in recipe.train:  # Earlier packs have their own validation packs.
+        return False
+    held_out = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
+    # `curate` also computes the split, and the packs may then still be those from before it.
+    if held_out is None or packs.inputs.get(held_out.table) != held_out.settings:
+        return False
+    return load_record(recipe.storage, Tables.PACKS.of(recipe.validation_name)) is None
+
+
+def first_folder(packs: TableRecord) -> str:
+    """Return the version name of packs, which is the folder of their first file.
+
+    Appended packs go into other folders, so appending does not change this name.
+    """
+    return packs.parts[0].file.partition("/")[0]
+
+
+def load_pinned_packs(recipe: "Recipe") -> TableRecord | None:
+    """Return the older version of the packs that ``train.packs`` selects, or None if it is unset.
+
+    Raises ConfigError unless the setting is the path of a pin, which an earlier run has written to
+    keep its version of this recipe's packs.
+    """
+    if recipe.train is None or "packs" not in recipe.train:
+        return None
+
+    storage = recipe.storage
+    table = Tables.PACKS.of(recipe.tokens_name)
+    given = recipe.train["packs"]
+    for path in list_pins(storage, table):
+        if storage.path(path) == given:
+            return load_versions(storage, table)[path]
+    raise ConfigError(
+        f"train.packs is set by the recipe's own packs and tokenizer: remove `{given}`, or resume "
+        f"on earlier packs with the full path of a file in {storage.path(table)}/{PINS}"
+    )
