@@ -21,7 +21,6 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import answer_files, leases
 from nextscale.infra.tables.answer_files import (
-    FORMER_ANSWERS,
     GENERATED_IMAGE,
     MAX_ROWS,
     PIXEL_KEYS,
@@ -38,6 +37,8 @@ from nextscale.pipelines.engine.tasks import parallel_map
 
 logger = logging.getLogger(__name__)
 
+FORMER_ANSWERS = "responses"
+"""The folder of the answers in format 7."""
 FORMER_TABLES = (
     "inherited_captions",
     "overrides",

@@ -25,14 +25,11 @@ from numpy.typing import NDArray
 
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.own_files import own_files
 
 logger = logging.getLogger(__name__)
 
 ANSWERS = "answers"
 """The folder of the store in a workspace."""
-FORMER_ANSWERS = "responses"
-"""The folder of the answers in format 7, which an upgrade empties."""
 PIXEL_KEYS = f"{ANSWERS}/_pixel_keys.json"
 """This file lists the `max_tokens` of the answers from format 7, if the store has such answers."""
 PIXELS_PREFIX = "pixels-"
@@ -109,11 +106,6 @@ def list_files(storage: Storage) -> list[AnswerFile]:
     A merged file is written first and listed last, so a listing during a merge misses no result.
     """
     return [AnswerFile(name) for name in storage.names(ANSWERS) if _NAME.fullmatch(name)]
-
-
-def has_former_answers(storage: Storage) -> bool:
-    """Return whether a workspace has answers from format 7, before or after its upgrade."""
-    return storage.exists(PIXEL_KEYS) or bool(own_files(storage, FORMER_ANSWERS))
 
 
 def list_readable(storage: Storage, columns: list[str]) -> list[str]:

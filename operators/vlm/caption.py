@@ -42,6 +42,7 @@ from nextscale.operators.vlm.caption_style import (
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.shown import Shown, enlarge, show_column, show_file
+from nextscale.operators.vlm.stored_answers import current_answers
 from nextscale.operators.vlm.text_match import judge_text, score_tokenized, tokenize_answers
 
 _GIVEN_STYLE = Style(name=GIVEN)
@@ -83,11 +84,7 @@ class Caption(RequestParameters):
         [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
     version: ClassVar[int] = 10
-    not_in_output: ClassVar[tuple[str, ...]] = (
-        *RequestParameters.not_in_output,
-        "probe",
-        "draws_by_file",
-    )
+    not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "probe")
 
     # Where captions come from. `given` uses the caption that came with the sample. `openai` asks an
     # OpenAI-compatible endpoint. `transformers` runs the model in the workers. `vllm` starts vLLM
@@ -106,9 +103,6 @@ class Caption(RequestParameters):
     # Decodes the `bytes` of the images whose answers are not stored. Without it, the operator reads
     # the column `image`. Set automatically.
     probe: Probe | None = None
-    # Whether an image's file decides its styles, so that a new name keeps its answers. Otherwise,
-    # its `sample_id` does, as for the answers from format 7. Set automatically.
-    draws_by_file: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -281,6 +275,9 @@ class Caption(RequestParameters):
         images_by_side = {side: self._show(batch, errors, side) for side in sides}
         images = next(iter(images_by_side.values()), [None] * len(batch))
         corrected = corrected_captions(batch)
+        # An image's file decides its styles, so that a new name keeps its answers.
+        answers = current_answers()
+        draws_by_file = self.probe is not None and not (answers and answers.draws_by_sample)
 
         for row, values in enumerate(rows):
             if errors[row] is not None or corrected[row]:
@@ -303,7 +300,7 @@ class Caption(RequestParameters):
             image = images[row]
             if len(self.all_styles) > 1:
                 name = values["sample_id"]
-                if self.draws_by_file and image is not None:
+                if draws_by_file and image is not None:
                     name = image.views[0].content_hash
                 filled_styles = draw_styles(filled_styles, name, self.style_seed, self.per_image)
 

@@ -133,6 +133,11 @@ class StoredAnswers:
             return None
         return limits
 
+    @property
+    def draws_by_sample(self) -> bool:
+        """Whether the store has former answers, for styles that were drawn by sample ids."""
+        return self.former_token_limits is not None
+
     def find_rows(self, indexed: Indexed, values: Collection[str]) -> list[Row]:
         """Return all rows with these subjects or sample ids, including the discarded ones."""
         wanted = set(values)

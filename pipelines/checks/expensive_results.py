@@ -24,7 +24,6 @@ logger = logging.getLogger(__name__)
 # Work up to these limits is recomputed without asking.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
-_FORMAT_7_PROMPTS = "602563e0c7579e8766f7d6ef8464c8b8"  # Its runs did not record this hash.
 # New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
@@ -113,7 +112,7 @@ def describe_upgrade(storage: Storage, phase: PhaseSpec, record: TableRecord | N
     }
     run = next(runs_with_settings(storage, record), {})
     bundled = list_bundled()
-    has_new_prompts = run.get("bundled_prompts", _FORMAT_7_PROMPTS) != digest(*bundled)
+    has_new_prompts = run.get("bundled_prompts") != digest(*bundled)
     for operator in describe({"operators": phase.operators, **phase.spec})["operators"]:
         name = operator["class"]
         earlier = earlier_operators.get(name)

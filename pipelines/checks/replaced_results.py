@@ -153,7 +153,7 @@ def _count_replaced(job: Job, record: TableRecord | None) -> tuple[int, bool]:
             earlier_ids = set(earlier_rows[job.phase.key].to_pylist())
             for loaded in _load_batches(job, rows):
                 incomplete += _find_incomplete(job, answers, loaded, earlier_ids)
-    answers.save()  # The search may have given new keys to answers from format 7.
+    answers.save()  # The search may have stored answers under further keys.
 
     new_samples = (item for item in incomplete if not item.is_in_table)
     payers = {row["sample_id"] for item in new_samples for row in item.unused}
@@ -200,7 +200,7 @@ def _find_incomplete(
         names = {sample_id, *(key.subject for key in keys)}
         rows = without_discarded(row for name in names for row in rows_by_name[name])
         kinds = {key.kind for key in keys}
-        # An answer from format 7 may be stored under two keys, so its text identifies it.
+        # An answer may be stored under two keys, so its text identifies it.
         texts_in_use = {found[key].text for key in keys if key in found}
         unused = [row for row in rows if row["kind"] in kinds and row["text"] not in texts_in_use]
         yield _Incomplete(sample_id, keys - found.keys(), unused, sample_id in earlier_ids)

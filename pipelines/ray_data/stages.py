@@ -271,7 +271,7 @@ def recaption_images(
     sections = {"captions": {"operator": settings}, "probe": {"crop_bars": crop_bars}}
     recipe = _build_recipe(ImageRecipe, **sections, **_encoder_section(encoder))
     storage = _open(workspace)
-    caption = caption_operator(recipe, storage)
+    caption = caption_operator(recipe)
     _require_engine(caption)
     operators = (*with_encoders([caption]), FailBadCaptions())
     if caption.encoder:
@@ -352,7 +352,7 @@ def build_image_documents(
         outputs=("source", "text", "engine", *results_of(operators)),
         media=Media(column, "bytes", crop_bars),
         defaults={"source": name, SOURCE_TEXTS: None},
-        derive=partial(read_final_texts, caption_operator(recipe, None)),
+        derive=partial(read_final_texts, caption_operator(recipe)),
         derived=("text", CHOICES),
         texts=tuple(set(document.text_columns) - set(document.transform_columns)),
         consumes_media=True,

@@ -79,7 +79,7 @@ class _Counts(NamedTuple):
 
 
 def write_mix(storage: Storage, packs: PackPhase, validation: PackPhase | None = None) -> None:
-    """Store the mix of up-to-date packs, and show it in their card. Packs of 0.1 have none."""
+    """Store the mix of up-to-date packs, and show it in their card."""
     record = load_record(storage, packs.table)
     if record is None or not record.metadata.get(HAS_FACTS):
         return

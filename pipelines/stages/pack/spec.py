@@ -24,7 +24,7 @@ from nextscale.tokenize_offline.protocol import VisualTokenizer
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 HAS_FACTS = "has_facts"
-"""The metadata key of packs whose folders all list their `document_facts`, unlike those of 0.1."""
+"""The metadata key of packs whose folders all list their `document_facts`. Others have no mix."""
 
 
 class Subset(NamedTuple):

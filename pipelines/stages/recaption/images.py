@@ -10,8 +10,6 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SOURCE_TEXT_SCORES
-from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.answer_files import has_former_answers
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
@@ -53,11 +51,8 @@ def recaption(run: Run[ImageRecipe], kept: Curated) -> CaptionedImages:
     return CaptionedImages(kept, captions, decisions)
 
 
-def caption_operator(recipe: ImageRecipe, answers: Storage | None) -> Caption:
-    """Return the recipe's captioner, with what follows from its other sections.
-
-    ``answers`` is the workspace that stores its answers, if there is one.
-    """
+def caption_operator(recipe: ImageRecipe) -> Caption:
+    """Return the recipe's captioner, with what follows from its other sections."""
     caption = recipe.captions.operator
     documents = recipe.documents
     # If documents need no caption, an image without one must not fail and be excluded.
@@ -69,7 +64,6 @@ def caption_operator(recipe: ImageRecipe, answers: Storage | None) -> Caption:
         caption,
         keep_given=caption.keep_given or bool(recipe.captions.keep_given_if),
         probe=replace(recipe.probe, full_size=False),
-        draws_by_file=bool(caption.styles) and not (answers and has_former_answers(answers)),
     )
 
 
@@ -79,7 +73,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     Images are decoded only if an operator needs them.
     """
     section = recipe.captions
-    caption = caption_operator(recipe, recipe.storage)
+    caption = caption_operator(recipe)
     scorers = caption_scorers(recipe)
     has_model = caption.asks_model
     # Without a model, the condition is a rule (see `ImageRecipe`).

@@ -113,7 +113,7 @@ OF_THE_MODEL = set(
     "engines engine_kwargs accelerator_type timeout_s wait_s concurrency max_unusable "
     "max_retries caption_encoder min_match".split()
 )
-AUTOMATIC = {"probe", "draws_by_file"}  # Both paths replace them in `caption_operator`.
+AUTOMATIC = {"probe"}  # Both paths replace it in `caption_operator`.
 
 
 def darken(image, width):

@@ -26,7 +26,7 @@ from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import padded_fraction
-from nextscale.infra.tables.answer_files import ANSWERS, PIXEL_KEYS
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.request import RequestParameters
@@ -189,8 +189,6 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     )
 
     had_answers = bool(recipe.storage.names(ANSWERS))
-    if recipe.storage.exists(PIXEL_KEYS):  # The sample must draw the caption styles of a real run.
-        sample_recipe.storage.write(PIXEL_KEYS, recipe.storage.read(PIXEL_KEYS))
     forgotten.copy_list(recipe.storage, sample_recipe.storage)
     try:
         phases = _run_sample(sample_recipe, sample, answers_in=recipe.storage)

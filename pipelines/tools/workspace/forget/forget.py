@@ -24,7 +24,7 @@ from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.answer_files import ANSWERS, FORMER_ANSWERS
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
@@ -72,7 +72,7 @@ from nextscale.pipelines.tools.workspace.forget.purge_traces import (
 )
 from nextscale.pipelines.tools.workspace.forget.purge_versions import purge_request, purge_versions
 from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pending, select_samples
-from nextscale.pipelines.upgrade import upgrade_workspace
+from nextscale.pipelines.upgrade import needs_upgrade, upgrade_workspace
 
 MAX_NAMES = 5  # A confirmation prompt lists this many samples, and `--dry-run` lists all.
 NOT_REACHED = (
@@ -401,8 +401,8 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
     num_answers = sum(len(rows) for rows in places.answers.rows.values())
     if num_answers:
         yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
-    if own_files(storage, FORMER_ANSWERS):  # Only a dry run does not upgrade the workspace.
-        yield f"  {FORMER_ANSWERS:<30} their stored answers"
+    if needs_upgrade(storage):  # Only a dry run does not upgrade the workspace.
+        yield f"  {ANSWERS:<30} any answers that the workspace stores in an earlier format"
     if places.downloads:
         yield f"  {'media':<30} downloaded images in {len(places.downloads):,} files"
     for purge in places.exports:

@@ -17,7 +17,7 @@ from nextscale.infra.store.object_versions import (
     remove_versions,
 )
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.answer_files import ANSWERS, FORMER_ANSWERS
+from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import TRACES, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
@@ -25,7 +25,7 @@ from nextscale.pipelines.tools.export.formats import WRITERS
 from nextscale.pipelines.tools.export.shards import EXPORTS, HASHES, is_export_file
 from nextscale.pipelines.tools.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.tools.reports.search import index
-from nextscale.pipelines.upgrade import FORMER_TABLES
+from nextscale.pipelines.upgrade import FORMER_ANSWERS, FORMER_TABLES
 
 NUM_NAMED = 3  # An error message lists this many object versions.
 _FOLDERS = {
