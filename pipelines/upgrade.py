@@ -27,6 +27,7 @@ from nextscale.infra.tables.answer_files import (
     PIXELS_PREFIX,
     STORED,
 )
+from nextscale.infra.tables.current_files import link_current_parts
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.record_format import FORMAT, read_workspace_format
@@ -83,7 +84,7 @@ def _upgrade(storage: Storage) -> None:
     if found < FORMAT:
         # An earlier version computes these tables again if the upgrade ends here.
         for kind in FORMER_TABLES:
-            _remove_own_files(storage, kind)
+            _remove_tables(storage, kind)
         _mark_needed_documents(storage)
         _mark_records(storage)  # From here on, earlier versions refuse the workspace.
 
@@ -100,12 +101,26 @@ def _upgrade(storage: Storage) -> None:
     _remove_own_files(storage, FORMER_ANSWERS)
 
 
+def _remove_tables(storage: Storage, kind: str) -> None:
+    """Delete all tables of a kind, with the links to their parts."""
+    files = _list_own_files(storage, kind)
+    tables = {path.partition("/_")[0] for path in files if "/_" in path}
+    _remove_own_files(storage, kind)
+    for table in tables:
+        link_current_parts(storage, table, record=None)
+    _remove_empty_folders(storage, kind)
+
+
 def _remove_own_files(storage: Storage, folder: str) -> None:
     """Delete our files in a folder, records first, and then the folders that have become empty."""
     sizes = _list_own_files(storage, folder)
     records = [path for path in sizes if path.endswith(".json")]
     _remove_all(storage, records)
     list(parallel_map(_remove_all, ((storage, paths) for paths in _group(sizes))))
+    _remove_empty_folders(storage, folder)
+
+
+def _remove_empty_folders(storage: Storage, folder: str) -> None:
     if storage.is_local:
         for path, _, _ in os.walk(storage.path(folder), topdown=False):
             with suppress(OSError):  # The folder has files of the user.

@@ -14,7 +14,12 @@ def server(monkeypatch):
 
 
 @pytest.fixture
-def facts(server, tmp_path, monkeypatch):
+def format_number():
+    return 7
+
+
+@pytest.fixture
+def facts(server, format_number, tmp_path, monkeypatch):
     """Unpack the project into the current folder, and return what the earlier code has recorded."""
     monkeypatch.chdir(tmp_path)
-    return unpack(tmp_path, server.url)
+    return unpack(tmp_path, server.url, format_number)

@@ -4,17 +4,20 @@ import json
 import re
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import yaml
 
 import nextscale
-from nextscale.infra.errors import WorkspaceBusyError
+from nextscale.examples.own_tokenizer import MosaicNetwork
+from nextscale.infra.errors import ConfigError, WorkspaceBusyError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.answer_files import PIXEL_KEYS
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.record_format import FORMAT, OLDEST_FORMAT
+from nextscale.infra.tables.records import load_record
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.operators.vlm.caption_style import FilledStyle, Style, draw_styles
 from nextscale.pipelines.checks import replaced_results
@@ -24,6 +27,7 @@ from tests.answers import read_answers
 from tests.pipelines.projects import command, select
 from tests.processes import run_code
 from tests.upgrades import earlier_workspace as earlier
+from tests.upgrades.stand_in import SCORED_KEYS
 from tests.upgrades.write_workspace import NUM_ANSWERS_BEFORE_STOP
 
 pytestmark = pytest.mark.usefixtures("facts")
@@ -68,6 +72,7 @@ def test_the_takedown_holds_when_its_tar_is_read_again(server):
     assert f"Alt text {earlier.FORGOTTEN}" not in captions
 
 
+@pytest.mark.parametrize("format_number", [7, 8])
 @pytest.mark.usefixtures("without_summaries")
 def test_labels_and_overrides_apply_to_new_decisions(server):
     rule = {"name": "good", "keep": "quality = 4"}  # Only the earlier judge gives this score.
@@ -79,6 +84,40 @@ def test_labels_and_overrides_apply_to_new_decisions(server):
     assert earlier.read_results("photos")[recaptioned]["texts"] == [earlier.CORRECTED_CAPTION]
     [labelled] = select_photo("sample_id", earlier.LABELLED)
     assert load_labels(Storage("workspace"), "photos", earlier.LABEL) == {labelled: True}
+
+
+@pytest.mark.parametrize("format_number", [8])
+@pytest.mark.usefixtures("without_summaries")
+@pytest.mark.promise
+def test_overrides_early_rules_and_mixtures_run_no_network_again(facts, server):
+    def read_shards():
+        return {path: path.read_bytes() for path in Path("workspace/packs").rglob("*.tar")}
+
+    shards = read_shards()
+    outcomes_sql = "SELECT key, status, reason, caption FROM results WHERE dataset = 'reviewed'"
+    statuses = [row[:2] for row in select(outcomes_sql)]
+    upgrade_workspace(Storage("workspace"))
+    assert not Path("workspace/overrides").exists()
+    with pytest.raises(ConfigError, match="only has what mixtures need"):
+        load_record(Storage("workspace"), "documents/partial").require_all_documents()
+
+    with patch.object(
+        MosaicNetwork, "encode", side_effect=AssertionError("an image is encoded again")
+    ):
+        for recipe in ("reviewed", "best", "photos"):
+            command("pack", f"{recipe}.yaml")
+    assert not Path(SCORED_KEYS).exists()
+    assert server.answered == []
+    assert read_shards() == shards
+
+    outcomes = select(outcomes_sql)
+    assert [row[:2] for row in outcomes] == statuses
+    overridden = [(row[1], row[3]) for row in outcomes if row[2] == "override"]
+    assert overridden == [
+        ("kept", f"Alt text {earlier.UNLICENSED[0]}"),
+        ("rejected", f"Alt text {earlier.DROPPED_IN_FILE}"),
+        ("kept", earlier.CORRECTED_CAPTION),
+    ]
 
 
 def test_the_training_resumes_from_its_checkpoint_on_its_pinned_packs():

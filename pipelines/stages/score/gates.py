@@ -9,13 +9,31 @@ condition that the recipe states as a group's `gate` applies in any case.
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import takewhile
 
+from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions.columns import GROUP_COUNTS, rule_columns
 from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule, may_keep_sql
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup, score_schemas
 from nextscale.pipelines.sources.source import Source
+
+
+def with_stored_readers(recipe: Recipe) -> Recipe:
+    """Return a recipe that asks for all samples if the split of an existing mixture reads it.
+
+    Otherwise, its own runs and those of the mixture would each search for the duplicates.
+    """
+    if recipe.duplicates is None or recipe.duplicates.gate or recipe.hold_out:
+        return recipe
+    storage = recipe.storage
+    names = (name for name in storage.names(Tables.HELD_OUT) if name.startswith(MIXTURE_PREFIX))
+    splits = (load_record(storage, Tables.HELD_OUT.of(name)) for name in names)
+    if any(split and Tables.DECISIONS.of(recipe.dataset) in split.inputs for split in splits):
+        return replace(recipe, duplicates=replace(recipe.duplicates, gate=ALL_GATE))
+    return recipe
 
 
 def gate_sql(recipe: Recipe, source: Source, group: ScoreGroup | None) -> str | None:

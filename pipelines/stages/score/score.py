@@ -44,7 +44,7 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run, Scored, select_tables
 from nextscale.pipelines.stages.inputs import SampleInput, StoredInput, passes_gate
 from nextscale.pipelines.stages.score.blocked import blocklist_phase
-from nextscale.pipelines.stages.score.gates import gate_sql, skipping_rules
+from nextscale.pipelines.stages.score.gates import gate_sql, skipping_rules, with_stored_readers
 
 # The default for score groups that only read stored columns, where a row takes microseconds.
 STORED_POOL = Pool(num_gpus=0, batch_rows=8192, unit_rows=32_768)
@@ -61,7 +61,7 @@ def score(
 
     ``score_input`` is `SampleInput`, or a subclass that loads additional data for the operators.
     """
-    recipe = run.recipe
+    recipe = with_stored_readers(run.recipe)
     screens = {
         source.name: _screen_source(recipe, source, record, run.action, score_input)
         for source, record in zip(recipe.sources, samples, strict=True)
