@@ -363,7 +363,8 @@ class FunctionOperator(Operator):
 
 _OTHER_SCORES = (
     "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`. To learn from your "
-    "labels, add `{use: learned, name: NAME}` in a later group than `image_embedding`."
+    "labels, add `{use: learned, name: NAME, weights: FILE}` in a later group than "
+    "`image_embedding`."
 )
 
 

@@ -7,7 +7,6 @@ from nextscale.pipelines.stages.deduplicate import deduplicate
 from nextscale.pipelines.stages.extract_codes.extract_codes import extract_codes
 from nextscale.pipelines.stages.filter_and_resample import filter_and_resample
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.stages.index_sources.overrides import apply_overrides
 from nextscale.pipelines.stages.pack.pack import pack
 from nextscale.pipelines.stages.recaption.clips import recaption
 from nextscale.pipelines.stages.score.score import score
@@ -20,7 +19,7 @@ def build(run: Run[VideoRecipe]) -> None:
     # Ray Data, on CPUs: one row for each video in folders, tars or tables.
     videos = index_sources(run)
     # Ray Data, on CPUs: each shot becomes a clip.
-    clips = apply_overrides(run, split_into_clips(run, videos))
+    clips = split_into_clips(run, videos)
     # Ray Data: clarity and motion on CPUs, then the aesthetic score and SigLIP 2's topics on GPUs.
     scores = score(run, clips)
     # Ray Data, on CPUs: copies of clips.

@@ -25,6 +25,7 @@ from nextscale.infra.schema import (
     CONTENT_HASHES,
     CORRECTED,
     DOCUMENTS,
+    OVERRIDE,
     SAMPLES,
     TOKENS,
     doc_id,
@@ -74,7 +75,7 @@ class SampleInput:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        names = (*SAMPLES.names, FILE_VERSION, *self.source.modality.loaded.names)
+        names = (*SAMPLES.names, OVERRIDE, FILE_VERSION, *self.source.modality.loaded.names)
         return (*names, CONTENT_HASHES.name) if self.hashes_contents else names
 
     @property
@@ -97,7 +98,9 @@ class SampleInput:
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples that pass the gate, without content, in reading order."""
-        rows = read_samples(storage, self.samples, part)
+        # Operators score the final `caption`, and only gates need another of the amendments.
+        unused = [name for name in AMENDMENTS.names if name != OVERRIDE]
+        rows = read_samples(storage, self.samples, part).drop_columns(unused)
         if self.hashes_contents:  # A subset is the gate of the first table of scores.
             rows = rows.filter(pc.invert(is_left_out(rows)))
         # A row must be recomputed if its path may now resolve to another file.

@@ -39,8 +39,9 @@ def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
         if recipe.media_phase(source):
             record = run.update(download_phase(recipe, source, record))
         samples.append(record)
-    # Videos only become samples when they are split into clips.
-    return tuple(samples) if recipe.modality.is_streamed else apply_overrides(run, tuple(samples))
+    if not Tables.SAMPLES.includes(samples[0].table):  # Videos become samples when they are cut.
+        return tuple(samples)
+    return apply_overrides(run, tuple(samples))
 
 
 def index_and_join(

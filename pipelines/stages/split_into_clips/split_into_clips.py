@@ -3,6 +3,7 @@
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.overrides import apply_overrides
 from nextscale.pipelines.stages.split_into_clips.clip_samples import clip_phase
 from nextscale.pipelines.stages.split_into_clips.shots import cut_phase, duration_phase, shot_phase
 
@@ -22,4 +23,4 @@ def split_into_clips(
         cuts = run.update(cut_phase(source, record, durations, shots, pool))
         spans = run.update(shot_phase(source, durations, cuts, shots))
         clips.append(run.update(clip_phase(source, record, spans)))
-    return tuple(clips)
+    return apply_overrides(run, tuple(clips))

@@ -17,10 +17,10 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.mixing import components
+from nextscale.pipelines.mixing.needed import select_needed
 from nextscale.pipelines.mixtures import mix
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.run import compare_recipe, curate
-from nextscale.pipelines.stages.build_documents.needed import select_needed
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline import text

@@ -46,7 +46,6 @@ def folder(tmp_path, monkeypatch):
     ],
     ids=["keep", "top"],
 )
-@pytest.mark.promise
 def test_a_copy_with_a_caption_only_replaces_its_original_if_it_passes_all_rules(gate, rule):
     # The first copy is too small, the second fails the judge's rule, and the third passes.
     copies = [(96, WRONG), (192, WRONG), (192, RIGHT)]
@@ -68,6 +67,7 @@ def test_a_copy_with_a_caption_only_replaces_its_original_if_it_passes_all_rules
     assert select("SELECT key FROM results WHERE status = 'kept'") == ["2_copy.png"]
 
 
+@pytest.mark.promise
 def test_operators_score_the_corrected_caption_of_their_own_dataset():
     save_image("photos/a.png", 0, caption=WRONG)
     Path("overrides.csv").write_text(f"a.png,keep,{RIGHT}\n")
