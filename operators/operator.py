@@ -362,9 +362,8 @@ class FunctionOperator(Operator):
 
 
 _OTHER_SCORES = (
-    "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`. To learn from your "
-    "labels, add `{use: learned, name: NAME, weights: FILE}` in a later group than "
-    "`image_embedding`."
+    "see docs/reference/operators.md. `topics` uses SigLIP as `encoder`. To learn a score from "
+    "your labels, see docs/guides/meaning.md."
 )
 
 

@@ -61,7 +61,6 @@ def message_for(text: str, name: str = "images.yaml") -> str:
         ("aesthetic >= 4.3", "aesthetic =< 4.3", r"use `(.*)`$"),
         ("topic != 'animal'", 'topic != "animal"', r"single quotes, `(.*)`$"),
         ("topic != 'animal'", 'topic IN ("food", "it\'s")', r"single quotes, `(.*)`$"),
-        ("clarity", "watermark", r"add `(.*?)` in a later group"),
     ],
 )
 def test_the_replacement_in_the_error_message_fixes_the_recipe(
