@@ -10,7 +10,9 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CONTENT_HASHES, SAMPLES
 from nextscale.operators.embeddings.inner_references import InnerReferences
+from nextscale.operators.image.blocklist import STAGE, Blocklist
 from nextscale.operators.image.frame_scores import FrameScores
+from nextscale.operators.image.prepared_lists import KINDS
 from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.decisions.balance import check_topics
@@ -30,7 +32,6 @@ from nextscale.pipelines.stages.recaption.images import (
     caption_scorers,
     prompt_scores,
 )
-from nextscale.pipelines.stages.score.blocked import check_blocklist
 
 
 @singledispatch
@@ -91,7 +92,7 @@ def check_scores(recipe: Recipe) -> pa.Schema:
     Raises:
         ConfigError: If any of them is invalid, for example because it names an unknown column.
     """
-    check_blocklist(recipe)
+    _check_blocklist(recipe)
     _check_operators(recipe)
 
     # A gate may only use the columns of earlier groups.
@@ -107,6 +108,23 @@ def check_scores(recipe: Recipe) -> pa.Schema:
         columns = pa.schema([*columns, *duplicate_columns(recipe.duplicates.kinds)])
     recipe.decide.check(columns)
     return columns
+
+
+def _check_blocklist(recipe: Recipe) -> None:
+    """Raise ConfigError if the blocklist is empty, misplaced, or unsupported for the modality."""
+    if recipe.blocklist:
+        recipe.require_modality("`blocklist`", "image", "pair", "web", "conversation")
+        if not recipe.blocklist.paths:
+            raise ConfigError(f"`blocklist` has no list: set one of {', '.join(KINDS)} to a file")
+
+    for group in recipe.scores:
+        if any(isinstance(operator, Blocklist) for operator in group.operators):
+            raise ConfigError(
+                f"scores.{group.name}: `blocklist` also applies to downloads and reports: move it "
+                "to the top of the recipe, as in `blocklist: {md5: FILE}`"
+            )
+        if group.name == STAGE and recipe.blocklist:
+            raise ConfigError(f"score group `{STAGE}` has the table of `blocklist`: rename it")
 
 
 def _check_operators(recipe: Recipe) -> None:
