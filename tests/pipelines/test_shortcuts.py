@@ -192,6 +192,10 @@ def read_packs(name: str) -> list[list[int]]:
     return [[decode_document(document).content for document in pack] for pack in documents]
 
 
+def families_in(packs: list[list[int]]) -> set[int]:
+    return {family_of(content) for pack in packs for content in pack}
+
+
 def replay(folder: Path, history: list[Night], turned_off: tuple[str, ...] = ()):
     """Return what users see after each night, and all the work."""
     folder.mkdir()
@@ -230,10 +234,7 @@ def compare(folder: Path, history: list[Night], switches: list[tuple[str, ...]])
     """Check each way to turn off shortcuts, and return the work that these save."""
     expected, least_work = replay(folder / "with", history)
     for night in expected:
-        trained, held_out = (
-            {family_of(content) for pack in night[split] for content in pack}
-            for split in ("training", "validation")
-        )
+        trained, held_out = (families_in(night[split]) for split in ("training", "validation"))
         assert trained
         assert trained.isdisjoint(held_out)
 
@@ -269,3 +270,23 @@ def test_a_shortcut_changes_no_random_history(seed, tmp_path):
     holding_out = [(), ("second",), DATASETS][seed % 3]
     switches = [(SHORTCUTS[seed % len(SHORTCUTS)],), SHORTCUTS]
     compare(tmp_path, draw_history(seed, 3, holding_out), switches)
+
+
+def test_copies_in_two_datasets_stay_on_one_side_of_the_split_as_the_source_grows(tmp_path):
+    """Each picture has a copy in both datasets, and an early rule hides the other dataset's."""
+    languages = {"first": ("en", "fr"), "second": ("de", "it")}
+    hold_out = dict.fromkeys(DATASETS, 0.3)
+    history = [Night(list(new), languages, 0, hold_out) for new in (range(4, 20), range(20, 36))]
+    nights, _ = replay(tmp_path / "project", history)
+    trained, held_out = (families_in(nights[-1][split]) for split in ("training", "validation"))
+    assert trained
+    assert held_out
+    assert trained.isdisjoint(held_out)
+
+
+def test_recipes_with_other_early_rules_score_a_new_image_once(tmp_path):
+    languages = {"first": ("en", "fr"), "second": ("de", "fr")}
+    hold_out = dict.fromkeys(DATASETS, 0.0)
+    history = [Night(list(new), languages, 0, hold_out) for new in (range(8, 12), range(12, 16))]
+    _, all_work = replay(tmp_path / "project", history)
+    assert all_work["scored"] == 6  # No recipe asks for the two Italian images.
