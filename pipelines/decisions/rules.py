@@ -30,7 +30,7 @@ FUNCTIONS = frozenset(
     ceil ceiling trunc isnan isfinite lower upper trim length strlen contains prefix suffix
     starts_with ends_with substr substring left right replace concat || ~~ !~~ ~~* !~~*
     regexp_matches regexp_full_match regexp_extract list_contains list_has len array_length
-    json_extract_string ->> if nullif ifnull levenshtein bit_count hamming xor
+    json_extract json_extract_string ->> if nullif ifnull levenshtein bit_count hamming xor
     """.split()
 )
 
@@ -186,6 +186,8 @@ def _check_text(expression: str, place: str) -> None:
 def _check_node(node: dict[str, Any], columns: pa.Schema, expression: str, place: str) -> None:
     """Raise ConfigError if a node in the syntax tree of ``expression`` is not allowed."""
     kind = node["class"]
+    if node.get("syntax_type") == "SINGLE_ARROW":
+        return  # The parser calls `->` a lambda. No allowed function takes one, so it reads JSON.
     if kind not in NODES:
         raise ConfigError(
             f"{place}: `{expression}` contains a {kind.lower()}, which is not allowed"

@@ -4,7 +4,9 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule
+from nextscale.pipelines.decisions.values import value_sql
 
 COLUMNS = pa.schema(
     [
@@ -252,3 +254,20 @@ def test_messages_contain_the_remedy() -> None:
 def test_invalid_rule_settings_are_refused(values: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Rule(**values)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "metadata -> 'rights' ->> 'licence' = 'CC0'",
+        "width > 0 AND (metadata -> 'rights' -> 'year')::INT > 2000",
+        "least((metadata -> 'rights' -> 'year')::INT, 3000) = 2020",
+    ],
+)
+def test_arrows_read_nested_fields(condition: str) -> None:
+    check_rule(Rule(name="rights", keep=condition), COLUMNS)
+    fields = ['{"rights": {"licence": "CC0", "year": 2020}}', '{"rights": 1}', "damaged"]
+    with connect_in_memory() as con:
+        con.register("rows", pa.table({"metadata": fields, "width": [1, 1, 1]}))
+        passed = con.sql(f"SELECT metadata FROM rows WHERE {value_sql(condition)}").fetchall()
+    assert passed == [(fields[0],)]
