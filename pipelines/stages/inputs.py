@@ -23,7 +23,6 @@ from nextscale.infra.schema import (
     AMENDMENTS,
     CAPTIONS,
     CONTENT_HASHES,
-    CORRECTED,
     DOCUMENTS,
     OVERRIDE,
     SAMPLES,
@@ -395,7 +394,7 @@ class KeptInput:
     @property
     def columns(self) -> tuple[str, ...]:
         """The names of the columns that `load` returns."""
-        names = [*SAMPLES.names, FILE_VERSION, CORRECTED]
+        names = [*SAMPLES.names, *AMENDMENTS.names, FILE_VERSION]
         if self.captions is not None:
             names.append("text")
         if self.document is not None:

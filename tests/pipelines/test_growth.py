@@ -205,13 +205,10 @@ def test_a_changing_folder_of_images_computes_only_the_affected_rows(
     assert update(recipe(workspace)) == {}  # The parts of the earlier version are still stored.
     assert update(recipe(workspace, "width >= 600")) == {}
 
-    # A looser rule computes no scores, and fewer rows than the six remaining images.
+    # A looser rule finds its further rows in the tables of the first rule.
     # It reads `width`, because a fresh run would otherwise not score the rejected image.
     keep = "key != 'china.jpg' OR width = 0"
-    looser_counts = update(recipe(workspace, keep))
-    assert set(looser_counts) == {"captions", "documents", "tokens"}
-    assert len(set(looser_counts.values())) == 1
-    assert looser_counts["captions"] < 6
+    assert update(recipe(workspace, keep)) == {}
     assert equals_fresh(lambda workspace_path: recipe(workspace_path, keep), workspace)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import CAPTIONS, CORRECTED, FRAMES, SAMPLES, doc_id
+from nextscale.infra.schema import AMENDMENTS, CAPTIONS, FRAMES, SAMPLES, doc_id
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -77,7 +77,7 @@ class FramesInput:
     @property
     def columns(self) -> tuple[str, ...]:
         """The names of the columns that `load` returns."""
-        names = [*SAMPLES.names, FILE_VERSION, CORRECTED]
+        names = [*SAMPLES.names, *AMENDMENTS.names, FILE_VERSION]
         if self.captions is not None:
             names += ["text", "transitions"]
         if self.images:

@@ -13,6 +13,7 @@ import pytest
 
 from docs.tools.tables_doc import OPERATORS, QUERIES, TABLES, describe_views, document, view_fields
 from nextscale.infra.schema import (
+    AMENDMENTS,
     COMPARISONS,
     DECISIONS,
     EVALUATIONS,
@@ -142,6 +143,8 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
         # Documented names have placeholders, which are replaced to match the fixture's tables.
         view = name.replace("<kind>", "exact").replace("<name>", "good")
         documented_columns = {field.name for field in view_fields(name, schema)}
+        if name == "samples":
+            documented_columns -= set(AMENDMENTS.names)  # The fixture has no overrides.
         assert set(con.sql(f"FROM {view}").columns) - table_names == documented_columns
 
     # These two views have their own Markdown sections, which must list all their columns.
