@@ -18,6 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
 from nextscale.operators.encoders import has_encoder_field, with_encoders
+from nextscale.operators.image.topics import SUBTOPIC, Topics
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import (
@@ -87,8 +88,9 @@ class FrameScores(Operator):
 
     Numbers are averaged over the frames. For a text with a score (such as a topic and the first
     number), the text with the highest sum of scores is chosen, and the score is averaged over the
-    frames with this text. Other values (hashes, counts, embeddings) come from the middle frame.
-    Frames that could not be decoded are ignored; clips without any frame get null.
+    frames with this text. The frames with the chosen topic then choose a subtopic in the same way.
+    Other values (hashes, counts, embeddings) come from the middle frame. Frames that could not be
+    decoded are ignored; clips without any frame get null.
 
     With ``all_images``, each number NAME also has the columns NAME_min and NAME_max. They are null
     if an image has no score, so that no image passes a rule unchecked. For a detector, NAME is the
@@ -320,6 +322,9 @@ class FrameScores(Operator):
         schema = self.operator.writes
         float_columns = [field.name for field in schema if pa.types.is_floating(field.type)]
         text_columns = [field.name for field in schema if pa.types.is_string(field.type)]
+        has_subtopics = isinstance(self.operator, Topics) and SUBTOPIC in text_columns
+        if has_subtopics:
+            text_columns.remove(SUBTOPIC)
 
         # For a text with a score, such as a topic, only the frames with the winning text count.
         frames_by_column = dict.fromkeys(values, frames)
@@ -328,6 +333,10 @@ class FrameScores(Operator):
             score_column = float_columns[0]
             winners = _frames_with_best_text(values[text_column], values[score_column], frames)
             frames_by_column |= {text_column: winners, score_column: winners}
+            if has_subtopics:  # A subtopic must belong to the sample's topic.
+                frames_by_column[SUBTOPIC] = _frames_with_best_text(
+                    values[SUBTOPIC], values[score_column], winners
+                )
 
         combined: dict[str, Any] = {}
         for name, per_frame in values.items():

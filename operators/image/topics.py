@@ -2,11 +2,14 @@
 
 import re
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import pyarrow as pa
+import yaml
+from numpy.typing import NDArray
 from safetensors import safe_open
 
 from nextscale.infra.config import check_range
@@ -31,6 +34,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 OTHER = "other"
+SUBTOPIC = "subtopic"
+SUBTOPICS_FILE = Path(__file__).with_name("subtopics.yaml")
+# Subtopics have many prompts, and each further template would take as long to encode again.
+_SUBTOPIC_TEMPLATE = "a photo of {}."
 _NUM_LABELS = 10  # Number of ImageNet classes to average. The ConSE paper found T = 10 best.
 
 # The bundled topics, each with the prompts whose mean embedding represents it.
@@ -89,6 +96,11 @@ class Topics(Operator):
     topics. It compares the topic's best prompt with neutral prompts such as "something": at 0.5,
     they fit equally well. With SigLIP 2, an image shows a topic above 0.6.
 
+    An ``encoder`` also gives a ``subtopic``, such as ``dog`` or ``bridge``. It is the best of the
+    subtopics of the image's topic, which `operators/image/subtopics.yaml` lists. It is null for
+    ``other``, and for custom topics, which include all that have ``prompts``. If all topics are
+    custom, the column does not exist.
+
     Raises ConfigError for unknown topics and for prompts or templates that cannot be used.
     """
 
@@ -138,6 +150,8 @@ class Topics(Operator):
             for name in self.names:
                 meaning = f"how well the topic `{name}` fits"
                 columns.append(column(_column_of(name), pa.float32(), "0..1", meaning))
+        if self.subtopics:
+            columns.append(column(SUBTOPIC, pa.string(), "", "best subtopic of the topic"))
         return make_schema(*columns)
 
     @property
@@ -152,10 +166,11 @@ class Topics(Operator):
     def identity(self) -> str:
         """The hashes of the bundled classifier and of the file with the topics' text embeddings.
 
-        With an ``encoder``, neither is used and the result is empty.
+        An ``encoder`` uses neither. The result is then the hash of the subtopics' file, or empty
+        without subtopics.
         """
         if self.encoder:
-            return ""
+            return hash_file(SUBTOPICS_FILE) if self.subtopics else ""
         self._check_known()
         return f"{hash_file(EFFICIENTNET)} {hash_file(TOPIC_EMBEDDINGS)}"
 
@@ -168,6 +183,16 @@ class Topics(Operator):
             return tuple(self.prompts)
         return tuple(_PHRASES if self.encoder else TOPICS)
 
+    @property
+    def subtopics(self) -> dict[str, dict[str, str]]:
+        """The prompt of each subtopic, by topic and subtopic. Custom topics are left out."""
+        if self.encoder is None:
+            return {}
+        known = read_subtopics()
+        # Custom prompts may give a known name another meaning, which its subtopics do not cover.
+        built_in = [name for name in self.names if name not in self.prompts]
+        return {name: known[name] for name in built_in if name in known}
+
     def prepare(self) -> None:
         """Encode the prompts, so that workers do not load the text encoder. Raises ConfigError."""
         self._min_score()  # This fails early if the encoder has no default threshold.
@@ -175,13 +200,16 @@ class Topics(Operator):
             self._check_known()
         else:
             drop_outdated(self, "_prompt_features", self.encoder.identity)
-            _ = self._prompt_features  # Reading the property computes and caches it.
+            drop_outdated(self, "_subtopic_features", self.encoder.identity)
+            # Reading a property computes and caches it.
+            _ = self._prompt_features
+            _ = self._subtopic_features
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         if self.encoder is None:
             return self.infer(batch, self.preprocess(batch))
         features, has_features = to_matrix(batch[self.encoder.column])
-        return self._append(batch, self._zero_shot(features), has_features)
+        return self._append(batch, features, has_features)
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Return 224 x 224 crops for the bundled model, or the encoder's features."""
@@ -197,18 +225,19 @@ class Topics(Operator):
             inputs = run_fixed(inputs, self._load_conse, self.batch_rows, self.device)
         rows = list(inputs)
         matrix = np.array([row for row in rows if row is not None], np.float32)
-        scores = matrix if self.encoder is None else self._zero_shot(matrix)
-        has_scores = np.array([row is not None for row in rows], bool)
-        return self._append(batch, scores, has_scores)
+        has_output = np.array([row is not None for row in rows], bool)
+        return self._append(batch, matrix, has_output)
 
-    def _append(self, batch: pa.Table, scores: Matrix, has_scores: Mask) -> pa.Table:
-        """Append each row's best topic and its scores. Failed rows get nulls.
+    def _append(self, batch: pa.Table, outputs: Matrix, has_output: Mask) -> pa.Table:
+        """Append each row's best topic, its scores and its subtopic. Failed rows get nulls.
 
-        ``scores`` [n, topics] only covers the rows for which ``has_scores`` is True.
+        ``outputs`` has the encoder's features [n, d], or the bundled model's scores [n, topics]. It
+        only covers the rows for which ``has_output`` is True.
         """
         has_no_error = batch["error"].is_null().to_numpy()
-        scores = scores.reshape(-1, len(self.names))[has_no_error[has_scores]]
-        has_value = has_scores & has_no_error
+        outputs = outputs[has_no_error[has_output]]
+        has_value = has_output & has_no_error
+        scores = self._zero_shot(outputs) if self.encoder else outputs.reshape(-1, len(self.names))
 
         best_scores = scores.max(axis=1)
         names = np.array([*self.names, OTHER], object)
@@ -217,9 +246,12 @@ class Topics(Operator):
             best_scores >= self._min_score(), scores.argmax(axis=1), other_index
         )
 
-        columns = [names[best_indices], best_scores]
+        topics = names[best_indices]
+        columns = [topics, best_scores]
         if self.encoder:
             columns.extend(scores.T)  # Each topic also has a column of its own.
+        if self.subtopics:
+            columns.append(self._choose_subtopics(outputs, topics))
         for written, values in zip(self.writes, columns, strict=True):
             batch = batch.append_column(written, with_nulls(values, has_value, written.type))
         return batch
@@ -303,6 +335,38 @@ class Topics(Operator):
         best = np.stack([topic_cosines.max(axis=1) for topic_cosines in per_topic], axis=1)
         logits = LOGIT_SCALE * (best - neutral.mean(axis=1, keepdims=True))
         return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)
+
+    @cached_property
+    def _subtopic_features(self) -> dict[str, Features]:
+        """The text features [subtopics, d] of each topic that has subtopics."""
+        assert self.encoder is not None
+        if not self.subtopics:
+            return {}
+        groups = self.subtopics.values()
+        texts = [_SUBTOPIC_TEMPLATE.format(prompt) for group in groups for prompt in group.values()]
+        # These prompts are cached apart from the topics' prompts, so each set can change alone.
+        features = self.encoder.encode_prompts(texts)
+        boundaries = np.cumsum([len(group) for group in groups])[:-1]
+        return dict(zip(self.subtopics, np.split(features, boundaries), strict=True))
+
+    def _choose_subtopics(
+        self, features: Matrix, topics: NDArray[np.object_]
+    ) -> NDArray[np.object_]:
+        """Return the best subtopic of each image's topic, or None, for image features [n, d]."""
+        chosen = np.full(len(topics), None, object)
+        for topic, prompts in self.subtopics.items():
+            has_topic = topics == topic
+            cosines = products(features[has_topic], self._subtopic_features[topic])
+            names = np.array(list(prompts), object)
+            chosen[has_topic] = names[cosines.argmax(axis=1)]
+        return chosen
+
+
+@cache
+def read_subtopics() -> dict[str, dict[str, str]]:
+    """Return the prompt of each built-in subtopic, by topic and subtopic."""
+    prompts: dict[str, dict[str, str]] = yaml.safe_load(SUBTOPICS_FILE.read_bytes())
+    return prompts
 
 
 def _column_of(topic: str) -> str:

@@ -14,7 +14,8 @@ METADATA_FIELDS = (
 _SPELLINGS = (str.lower, str.upper, str.title)
 HIDDEN = "'<hidden>'"
 CATEGORIES = frozenset(
-    "source topic image_type language format kind edit_type edit_category style engine".split()
+    "source topic subtopic image_type language format kind edit_type edit_category style "
+    "engine".split()
 )
 """The values of these columns are categories, which cannot identify a person or a sample."""
 # These tokens may contain private data. A quoted name may be a field of the metadata.

@@ -93,4 +93,5 @@ def test_prompts_are_encoded_again_with_new_weights(class_, monkeypatch) -> None
         monkeypatch.setattr(ImageFeatures, "identity", identity)
         operator.prepare()
     # The second `prepare` with the old weights uses the cached prompts.
-    assert used_weights == ["old", "new"]
+    num_calls = 2 if isinstance(operator, Topics) else 1  # Subtopics have a call of their own.
+    assert used_weights == ["old"] * num_calls + ["new"] * num_calls

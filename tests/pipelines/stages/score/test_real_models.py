@@ -49,6 +49,9 @@ def test_the_starter_finds_topics_and_a_wrong_caption_but_no_false_copies(curate
         ("coffee.png", "food", False, False),
     ]
 
+    sql = "SELECT subtopic FROM scores WHERE score_topic != 'human' ORDER BY key"
+    assert con.sql(sql).fetchall() == [("cat",), ("hot drink",)]
+
     # The trigger word is also dissimilar, but the rule exempts short captions.
     sql = "SELECT key FROM results WHERE list_contains(failed_rules, 'wrong_caption')"
     assert con.sql(sql).fetchall() == [("coffee.png",)]
