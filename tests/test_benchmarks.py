@@ -216,6 +216,11 @@ CASES = {
     "stored_answers": Case(
         "stored_answers 8", r"first run +8 requests(?s:.*)moved files +0 requests"
     ),
+    "subtopics": Case(
+        "subtopics <labelled_classes> --seeds 2",
+        r"subtopic is right +2\n(?s:.*)food, with large and rare(?s:.*)rare classes( +#){5}\n",
+        needs=("siglip2",),
+    ),
     "text_match": Case(
         "text_match <decoder_assets>", r"captions, true: \d of 1 accepted", needs=("siglip2",)
     ),
@@ -418,7 +423,7 @@ OASIS_COMMITS = {"bkurdi/shiny-server": "1a3bcad", "aenneb/OASIS-beauty": "3751d
 
 @pytest.fixture
 def checkouts(jpegs: Path, folder: Path) -> Path:
-    """Clones that stand in for the public repositories of `quality` and `aesthetics`."""
+    """Clones that stand in for the public repositories of the benchmarks."""
     for name, rows in LABELS.items():
         labels = folder / f"benchmarks/quality/{name}.csv"
         header = labels.read_text(encoding="utf-8").splitlines()[0]
@@ -427,6 +432,10 @@ def checkouts(jpegs: Path, folder: Path) -> Path:
     clone = folder / "checkouts/a/first"
     shutil.copytree(jpegs, clone)
     shutil.copytree(jpegs, clone / "images")
+    for label, name in (("cups", "coffee"), ("flowers", "flower")):
+        (clone / label).mkdir()
+        for number in range(6):
+            shutil.copy(jpegs / f"{name}.jpg", clone / label / f"{number}.jpg")
     for name in ("coffee", "china"):
         grey = ImageOps.grayscale(Image.open(jpegs / f"{name}.jpg"))
         grey.convert("RGB").save(clone / f"{name}_grey.jpg")
@@ -447,6 +456,16 @@ def checkouts(jpegs: Path, folder: Path) -> Path:
         link.parent.mkdir(exist_ok=True)
         link.symlink_to(clone)
     return folder / "checkouts"
+
+
+@pytest.fixture
+def labelled_classes(checkouts: Path, folder: Path) -> Path:
+    """The clones, with labels for `subtopics`. All files of a class show the same photograph."""
+    labels = folder / "benchmarks/subtopics.csv"
+    header = labels.read_text(encoding="utf-8").splitlines()[0]
+    rows = ["a/first,HEAD,cups,6,food,", "a/first,HEAD,flowers,2,plant,flower"]
+    labels.write_text("\n".join([header, *rows]))
+    return checkouts
 
 
 def write_bunny(path: Path) -> None:
