@@ -54,6 +54,7 @@ from nextscale.pipelines.tools.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.tools.reports.interleaved import show_documents
 from nextscale.pipelines.tools.reports.job_graph import stored_nodes
 from nextscale.pipelines.tools.reports.sections import RuleSection, Show, TokenSection
+from nextscale.pipelines.tools.reports.subtopics import subtopic_section
 from nextscale.pipelines.tools.reports.training_losses import training_sections
 
 SHEET_PREVIEWS = 18
@@ -220,6 +221,7 @@ def _sections(
         "image_types": coverage.losses_by_type(con, decided),
         "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
         "topics": funnel.topics(con, decided),
+        "subtopics": subtopic_section(con, decided, show),
         "captions": sections.caption_section(con, subset.storage, captions) if captions else None,
         "origins": origins,
         "rewritten": rewritten,
