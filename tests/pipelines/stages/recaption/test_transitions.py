@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from nextscale.infra.schema import AMENDMENTS
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
 from nextscale.infra.sequence.paper_schedules import nearest_row
@@ -227,7 +228,7 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
             assert row.pop("error") == frame["error"]
             # The version is 0, because no phase has computed the frames.
             assert row.pop(FILE_VERSION) == 0
-            assert row.pop("corrected_caption") is None
+            assert {row.pop(name) for name in AMENDMENTS.names} == {None}
             assert row == {k: v for k, v in samples[row["sample_id"]].items() if k != "error"}
         # Any subset of the rows, such as a batch or a retry, gets the same frames.
         indices = pa.array([0, len(rows) // 2, len(rows) - 1])
