@@ -10,7 +10,7 @@ import os
 import random
 from collections import Counter
 from contextlib import ExitStack, chdir
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -37,7 +37,7 @@ SHORTCUTS = ("early rules", "gates", "followers", "mixtures", "outcomes", "index
 SEEDS = range(int(os.environ.get("NEXTSCALE_HISTORIES", "0")))
 LANGUAGES = ("en", "de", "fr", "it")
 DATASETS = ("first", "second")
-NUM_FAMILIES = 14
+NUM_FAMILIES = 20
 
 work: Counter[str] = Counter()  # A run copies its operators, so they cannot count in a field.
 embedded_keys: list[str] = []
@@ -258,7 +258,9 @@ def test_all_shortcuts_together_only_save_work(tmp_path):
 
 @pytest.mark.nightly
 def test_each_shortcut_saves_its_own_kind_of_work(tmp_path):
-    history = draw_history(0, 2, holding_out=())
+    languages = {"first": ("en", "fr"), "second": ("de",)}  # No recipe asks for Italian.
+    nights = draw_history(0, 2, holding_out=())
+    history = [replace(night, languages=languages, min_quality=1) for night in nights]
     savings = compare(tmp_path, history, [(name,) for name in SHORTCUTS])
     kinds = ("scored", "embedded", "read_media", "encode", "_join_part", "find_duplicates")
     assert [kind for kind, saved in zip(kinds, savings, strict=True) if not saved[kind]] == []
