@@ -24,7 +24,7 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.topics import Topics, read_subtopics
 from nextscale.operators.models.image_features import ImageFeatures, features_of, to_lists
 from nextscale.operators.models.thresholds import SIGLIP2
-from nextscale.pipelines.decisions.balance import divide
+from nextscale.pipelines.decisions.balance import cap_for_skew, divide
 
 LABELS = Path(__file__).with_name("subtopics.csv")
 ENCODER = ImageFeatures(SIGLIP2)
@@ -108,22 +108,9 @@ def draw_source(
     return images.assign(is_rare=images.index.isin(rare_rows)).loc[source_rows]
 
 
-def choose_cap(sizes: Sequence[int]) -> int:
-    """Return the lowest cap for all topics that meets the three conditions of the default."""
-    ordered = np.sort(sizes)[::-1]
-    total = ordered.sum()
-    ranks = np.arange(1, len(ordered) + 1)
-    min_rows = max(total / 4, (ranks * ordered * (ordered.cumsum() / total) ** 3).max())
-    for cap in range(1, ordered[0]):
-        num_rows = np.minimum(ordered, cap).sum()
-        if num_rows >= min_rows and cap >= num_rows / 8:
-            return cap
-    return int(ordered[0])
-
-
 def resample(source: pd.DataFrame, uses_subtopics: bool) -> pd.DataFrame:
     """Return the rows that stay of a shuffled source. Only the predicted topics are read."""
-    cap = choose_cap(source.topic.value_counts().tolist())
+    cap = cap_for_skew(source.topic.value_counts().tolist())
     if not uses_subtopics:
         return source.groupby("topic").head(cap)
     kept = []

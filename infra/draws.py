@@ -17,7 +17,7 @@ class Purpose(Enum):
     """
 
     # Paid answers, validation splits and appended packs depend on these, so they must never change.
-    RESAMPLING = "{seed}{id}"
+    RESAMPLING = "resampling {seed} {id}"
     VALIDATION_SPLIT = "6271{id}"
     CAPTION_STYLE = "{seed}{id}/{option}"
     CAPTION_CHOICE = "{seed}{id}/choice"

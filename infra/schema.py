@@ -273,7 +273,8 @@ DECISIONS = make_schema(
         "reason",
         pa.string(),
         "",
-        "The first rule that the sample fails, `<rule>:missing`, `override`, or the failed stage.",
+        "The first rule that the sample fails, `<rule>:missing`, `balance:<topic>`, `override`, "
+        "`quota_waived`, or the failed stage.",
     ),
     column("failed_rules", pa.list_(pa.string()), "", "All rules that the sample fails, in order."),
     column("topic", pa.string(), "", "The value by which samples are balanced, such as the topic."),

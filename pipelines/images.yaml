@@ -65,8 +65,8 @@ decide:
     # - {name: similar, keep: "NOT semantic_duplicate"}  # SemDeDup. Add `semantic: {}` above.
     # - {name: reused, keep: "perceptual_group_captions < 20"}  # Rejects "image removed".
     - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}
-  # Topic resampling caps the large topics. It drops little from an even source, and up to
-  # half of a skewed one. `{share: 0.9}` would drop a tenth, and `null` nothing.
+  # Topic resampling caps the large topics. It drops nothing from an even source, and up to three
+  # quarters of a skewed one. `{share: 0.9}` would drop a tenth, and `null` nothing.
   balance: {}
 
 captions:

@@ -49,10 +49,11 @@ def mix(
         recipes, later_recipes = check_mixture(mixture, path.parent, yes)
         with open_session([*recipes.values(), *later_recipes], ray_address, num_cpus):
             # Ray Data: each dataset runs its own DAG, without documents that may not be needed.
+            # DuckDB: each component selects and resamples the samples that it can use.
             documents = curate_datasets(mixture, recipes, later_recipes, yes=yes)
 
             def select(documents: Documents) -> list[PackComponent]:
-                # DuckDB: each component's `where` selects its documents.
+                # Each component has its tokens, and the decisions that select from them.
                 components = select_components(mixture, recipes, documents)
                 # DuckDB: one validation split for all datasets.
                 return hold_out(mixture, components, recipes, later_recipes)

@@ -32,6 +32,7 @@ from nextscale.pipelines.checks.expensive_results import log_upgrades, protect_r
 from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.checks.replaced_results import protect_paid_results
 from nextscale.pipelines.checks.small_images import describe_small_images
+from nextscale.pipelines.decisions.decide import Selection
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
@@ -136,11 +137,13 @@ def update_recipe(
     *,
     yes: bool,
     name: str = "",
+    selections: Sequence[Selection] = (),
     select_documents: Callable[[Phase], Phase] | None = None,
 ) -> dict[str, TableRecord]:
     """Check a recipe, update the tables of its steps, and return their records by table name.
 
-    ``select_documents`` is as in `Run`. The other arguments and the errors are those of `run`.
+    ``selections`` and ``select_documents`` are as in `Run`. The other arguments and the errors are
+    those of `run`.
     """
     plan = check(recipe, with_tokens="tokenize" in steps)
     train_config(recipe)  # Report mistakes in the `train` section before any work starts.
@@ -160,6 +163,7 @@ def update_recipe(
             listings=plan.listings,
             steps=steps,
             name=name,
+            selections=selections,
             select_documents=select_documents,
         )
         tables = _update_tables(start, confirm_lease, yes=yes)

@@ -187,8 +187,8 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ),
     (
         "component_decisions",
-        "component_decisions/<mixture>-<component>/",
-        "The samples that the `where` of a mixture's component selects.",
+        "component_decisions/<component>/",
+        "The samples that a recipe's packs or a mixture's component select and resample.",
         DECISIONS,
     ),
     (
@@ -239,7 +239,10 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
 
 UNLISTED_COLUMNS = {
     ("captions", TRANSITIONS.name): unit_and_meaning(TRANSITIONS)[1],
-    ("component_decisions", "component"): "the mixture and its component",
+    (
+        "component_decisions",
+        "component",
+    ): "`<dataset>-<level>` for a recipe's packs, or `<mixture>-<component>`",
     ("evaluations", "model"): "the name of the evaluated model",
     ("held_out", "mixture"): "the mixture, or null for the split of a dataset",
 }

@@ -29,7 +29,7 @@ class Tables(StrEnum):
     FRAMES = auto()  # <dataset>-<level>
     CAPTIONS = auto()
     CAPTION_DECISIONS = auto()
-    COMPONENT_DECISIONS = auto()  # <component of a mixture>
+    COMPONENT_DECISIONS = auto()  # <dataset>-<level> or <mixture>-<component>
     HELD_OUT = auto()  # <dataset> or mixture-<mixture>
     DOCUMENTS = auto()
     FEATURES = auto()  # <dataset>-<level>
@@ -53,6 +53,8 @@ class Tables(StrEnum):
         return table.removeprefix(f"{self}/")
 
 
+PACKED_VERSIONS = "versions"
+"""The subfolder of packs that lists their documents (see `stages.pack.packed_versions`)."""
 MIXTURE_PREFIX = "mixture-"
 """The start of the name of a mixture's table in ``held_out``."""
 VALIDATION_SUFFIX = "-validation"
@@ -90,12 +92,12 @@ STAGES = {
     "split_into_clips": (Tables.DURATIONS, Tables.CUTS, Tables.SHOTS),
     "score": (Tables.SCORES,),
     "deduplicate": (Tables.DUPLICATES,),
-    "filter_and_resample": (Tables.DECISIONS,),
+    "filter_and_resample": (Tables.DECISIONS, Tables.COMPONENT_DECISIONS),
     "select_frames": (Tables.FRAMES,),
     "recaption": (Tables.CAPTIONS, Tables.CAPTION_DECISIONS),
     "build_documents": (Tables.DOCUMENTS, Tables.HELD_OUT),
     "extract_codes": TOKENIZING,
-    "pack": (Tables.PACKS, Tables.COMPONENT_DECISIONS),
+    "pack": (Tables.PACKS,),
 }
 """The kinds of tables that each stage of the DAGs writes, by the name of the stage's function."""
 

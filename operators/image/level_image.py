@@ -86,21 +86,19 @@ class LevelImage:
     @property
     def fits_sql(self) -> str:
         """An SQL condition on ``height`` and ``width`` for the images that `cut` would accept."""
-
-        def fits(size: Size) -> str:
-            height, width = size
-            ratio = f"(height * {width}::DOUBLE) / (width * {height}::DOUBLE)"
-            cropped = f"1 - least({ratio}, 1 / ({ratio}))"
-            return f"height >= {height} AND width >= {width} AND {cropped} <= {self.max_cropped}"
-
-        # The nearest size changes at the geometric mean of two neighbouring aspect ratios.
-        sizes = sorted(self.sizes, key=lambda size: size[0] / size[1])
-        cases = [
-            f"WHEN height / width < {math.sqrt(flat[0] / flat[1] * tall[0] / tall[1])} "
-            f"THEN {fits(flat)}"
-            for flat, tall in pairwise(sizes)
+        # The nearest size changes at the geometric mean of two neighbouring aspect ratios. Lists
+        # are parsed ten times as fast as a CASE with a branch for each size.
+        sizes = sorted(map(list, self.sizes), key=lambda size: size[0] / size[1])
+        limits = [
+            math.sqrt(flat[0] / flat[1] * tall[0] / tall[1]) for flat, tall in pairwise(sizes)
         ]
-        return f"CASE {' '.join(cases)} WHEN true THEN {fits(sizes[-1])} END"
+        index = f"1 + len(list_filter({limits}::DOUBLE[], lambda x: x <= height / width))"
+        ratio = "(height * size[2]::DOUBLE) / (width * size[1]::DOUBLE)"
+        cropped = f"1 - least({ratio}, 1 / ({ratio}))"
+        fits = f"height >= size[1] AND width >= size[2] AND {cropped} <= {self.max_cropped}"
+        nearest_fits = f"list_transform([{sizes}[{index}]], lambda size: {fits})[1]"
+        min_pixels = min(height * width for height, width in sizes)
+        return f"if(height::BIGINT * width >= {min_pixels}, {nearest_fits}, false)"
 
     def cut(self, rgb: Pixels, target: Size, full: Size) -> dict[str, Any]:
         """Resize and centre-crop an image to ``target``, and encode it as a JPEG.

@@ -1,46 +1,30 @@
 """Balancing: how often each topic occurs among the rows that pass all rules (paper, 5.2 and 5.4).
 
-    rows (topic, sample_id)  ->  table quota: one row per topic  ->  repeats of every row
-
-A row's *repeats* are how often it is used, and 0 repeats reject it. Random choices use u, a uniform
-number in [0, 1) that is a hash of the seed and the row's id.
-
-The quota is computed from counts and ranks over all rows. Afterwards, each part is balanced
-independently, and the result does not depend on the parts.
+This module has the settings, and computes each topic's number of *uses* from the sizes of all
+topics. `quota` then chooses the rows.
 """
 
 import math
+from bisect import bisect_left
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import ClassVar, NamedTuple
-
-import duckdb
-import pyarrow as pa
+from itertools import accumulate
 
 from nextscale.infra.config import check_range
-from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import PAPER
-from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 
-VERSION = 2  # Raise this if the same counts give other quotas.
+VERSION = 3  # Raise this if the same rows give another selection.
 # These constants define `cap_for_skew`.
-_TAIL = 0.4  # The cap follows the topics of this fraction of the rows.
-_EVEN = 0.8  # A source stays complete if topics of equal size can hold this fraction of its rows.
-_MIN_KEPT = 0.5
-_WANTED = pa.schema(
-    {
-        "topic": pa.string(),
-        "repeats": pa.int32(),
-        "rate": pa.float64(),
-        "num_rows": pa.int64(),
-        "num_uses": pa.float64(),
-    }
-)
-
-UNUSABLE = "\x01"
-"""The prefix with which a scan marks the topics of rows that cannot become documents."""
+_EVEN_SHARE = 1 / 8  # A topic with at most this fraction of the result is not reduced further.
+_MIN_KEPT = 1 / 4
+_EVENNESS_POWER = 3  # With a higher power, 3% more rows could shrink the result by over 10%.
+# `temperature` scales the topics by the size of those with this fraction of the rows.
+_TAIL = 0.05
+# A topic that is below both limits only partly limits the result of `target`.
+_STRAY_ROWS = 20
+_STRAY_SHARE = Fraction(1, 50)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,28 +35,26 @@ class Balance:
     replace it. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order. ``share``
     keeps a fraction of all rows, by removing rows from the largest topics. ``target`` sets the
     distribution, and the result is as large as ``max_repeats`` allows. Rows are selected by a hash
-    of the seed and their id. Raises ConfigError for invalid values.
+    of the seed and their content. Raises ConfigError for invalid values.
     """
-
-    not_in_output: ClassVar[tuple[str, ...]] = ("level",)  # `Decision.usable` covers it.
 
     by: str = "topic"  # SQL expression that gives a row's topic, as text.
     # Fraction of rows to keep for each named topic. The rate of other topics is 1.
     keep_rates: dict[str, float] = field(default_factory=dict)
     # Temperature T that flattens the distribution: topic sizes become proportional to count^(1/T).
-    # A value of 1 changes nothing.
+    # The smallest topics stay complete. A value of 1 changes nothing.
     temperature: float | None = None
     cap: int | None = None  # Maximum number of rows per topic.
     # Fraction of the result for each named topic. Other topics divide the rest in proportion to
-    # their counts. If a named topic has no rows, the other fractions grow in proportion.
+    # their counts. If a named topic has no rows, or only a few stray ones, the others grow.
     target: dict[str, float] = field(default_factory=dict)
     max_repeats: int = 1  # How often a row may be used to reach the `target` distribution.
     total: int | None = None  # Maximum number of rows in the result, with repeats. Needs `target`.
     seed: int = 0  # Seed for the random selection of rows within each topic.
     # Fraction of all rows to keep, by giving all topics the same cap.
     share: float | None = None
-    # Only images and clips that are large enough for this resolution are counted, so that the packs
-    # get the wanted topics. The default is the recipe's `documents.level`, also in mixtures.
+    # Drop the images and clips that are too small for this resolution, without counting them. Packs
+    # do so for their own level anyway, so this is for exports and Ray datasets.
     level: int | None = None
 
     def __post_init__(self) -> None:
@@ -98,11 +80,9 @@ class Balance:
 
     def _check_target(self) -> None:
         """Raise ConfigError if ``target`` sums to more than 1, or another method is also set."""
-        total_fraction = sum(map(_as_decimal, self.target.values()))
-        if total_fraction > 1:
-            raise ConfigError(
-                f"target: the sum of the fractions is {float(total_fraction):g}: use at most 1"
-            )
+        if self.unnamed_share < 0:
+            total = float(1 - self.unnamed_share)
+            raise ConfigError(f"target: the sum of the fractions is {total:g}: use at most 1")
         for name in ("keep_rates", "temperature", "cap"):
             if getattr(self, name):
                 raise ConfigError(f"target and {name} exclude each other: remove one")
@@ -113,27 +93,20 @@ class Balance:
         return sorted({*self.keep_rates, *self.target})
 
     @property
+    def unnamed_share(self) -> Fraction:
+        """The fraction of the result that ``target`` leaves to the topics that it does not name."""
+        return Fraction(1) - sum(map(_as_decimal, self.target.values()))
+
+    @property
     def depends_on_counts(self) -> bool:
         """Whether a row's repeats depend on the other rows. Only plain ``keep_rates`` do not."""
         return not self.keep_rates or bool(self.temperature or self.cap)
 
-    @property
-    def u(self) -> str:
-        """The SQL expression for a row's reproducible random number, uniform in [0, 1)."""
-        return uniform_sql(Purpose.RESAMPLING, "sample_id", self.seed)
-
-
-class Quota(NamedTuple):
-    """How many repeats the rows of a topic get."""
-
-    repeats: int  # Every row is used at least this often.
-    rate: float  # Rows whose random number u is below this rate get one more repeat.
-    # At most this many rows get the extra repeat, in the order of (u, sample_id).
-    num_more: int | None = None
-
-    def count_uses(self, num_rows: int) -> float:
-        """Return the expected number of uses for a topic with this many rows."""
-        return num_rows * self.repeats + min(num_rows * self.rate, self.num_more or math.inf)
+    def bans(self, topic: str) -> bool:
+        """Return whether the settings drop a topic completely, whatever the other rows are."""
+        if self.target:
+            return not self.target.get(topic, self.unnamed_share)
+        return self.keep_rates.get(topic) == 0
 
 
 def check_topics(balance: Balance | None, known: Collection[str]) -> None:
@@ -148,78 +121,80 @@ def check_topics(balance: Balance | None, known: Collection[str]) -> None:
         )
 
 
-def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
-    """Return how often each topic's rows are used, given each topic's row count (at least 1)."""
+def count_uses(balance: Balance, counts: Mapping[str, int]) -> dict[str, int]:
+    """Return each topic's number of rows after resampling, with repeats.
+
+    ``counts`` has the rows of each topic, at least 1. With plain ``keep_rates``, each row is drawn
+    on its own, so the result is only the expected number.
+    """
     if balance.share is not None:
-        num_kept = math.ceil(_as_decimal(balance.share) * sum(counts.values()))
-        return _exact_quotas(divide(num_kept, counts), counts)
+        return divide(math.ceil(_as_decimal(balance.share) * sum(counts.values())), counts)
     if balance.target:
-        return _exact_quotas(target_repeats(balance, counts), counts)
+        return target_repeats(balance, counts)
     if not (balance.keep_rates or balance.temperature or balance.cap):
         cap = cap_for_skew(counts.values())
-        return {topic: Quota(repeats=0, rate=1.0, num_more=cap) for topic in counts}
+        return {topic: min(count, cap) for topic, count in counts.items()}
 
-    # Otherwise, each row is kept once with its topic's rate as the probability, up to the cap.
-    rates = {topic: balance.keep_rates.get(topic, 1.0) for topic in counts}
+    sizes = {topic: count * balance.keep_rates.get(topic, 1.0) for topic, count in counts.items()}
     if balance.temperature is not None:
-        # Topic sizes become proportional to size ** (1 / temperature).
-        factors = {}
-        for topic, count in counts.items():
-            if rates[topic] > 0:
-                remaining = count * rates[topic]
-                factors[topic] = remaining ** (1 / balance.temperature) / remaining
-        # Rows are only removed, so the smallest topic keeps all of its remaining rows.
-        max_factor = max(factors.values(), default=1.0)
-        for topic, factor in factors.items():
-            rates[topic] = rates[topic] * factor / max_factor
-    # With `repeats=0`, a row is only used if it is selected for the one extra repeat.
-    return {
-        topic: Quota(repeats=0, rate=rate, num_more=balance.cap) for topic, rate in rates.items()
-    }
+        sizes = _flatten(sizes, balance.temperature)
+    return {topic: round(min(size, balance.cap or size)) for topic, size in sizes.items()}
+
+
+def target_shares(balance: Balance, counts: Mapping[str, int]) -> dict[str, float]:
+    """Return the fraction that ``target`` asks of each topic, also of named ones without rows."""
+    weights = _target_weights(balance, counts)
+    return {topic: float(weight) for topic, weight in weights.items()} | balance.target
 
 
 def cap_for_skew(counts: Collection[int]) -> int:
     """Return the default limit for the rows of a topic, given the row counts of all topics.
 
-    As in MetaCLIP, all topics get one cap, which follows from the fraction of rows in the smallest
-    topics (H. Xu et al., arXiv:2309.16671, section 3.4). There, the cap is the topic size at one
-    quantile of the rows, which jumps if there are few topics. We take the mean size below it.
+    As in MetaCLIP, all topics get one cap (H. Xu et al., arXiv:2309.16671, section 3.4). NextFlow
+    (5.2) states no method. Our cap is the lowest that meets three conditions:
 
-    The cap is raised if it would cost many rows for little evenness. At least half of the rows
-    stay, and 3% more rows shrink the result by less than 10%. NextFlow (5.2) states no method.
+    1. The largest topic still has an eighth of the result, so a mild skew costs few rows.
+    2. A quarter of all rows stays.
+    3. For each k, at least k n (s ** 3) rows stay, where n is the size of the k-th largest topic,
+       and s is the share of the k largest. This protects sources with a few even topics.
+
+    3% more rows shrink the result by less than 10%.
     """
-    total = sum(counts)
+    sizes = sorted(counts, reverse=True)
+    total = sum(sizes)
     if not total:
         return 0
 
-    tail_rows = remaining = _TAIL * total
-    size_sum = 0.0
-    for count in sorted(counts):
-        taken = min(count, remaining)
-        size_sum += taken * count
-        remaining -= taken
-    tail_size = round(size_sum / tail_rows)
+    min_rows = _MIN_KEPT * total
+    for rank, (size, head_rows) in enumerate(zip(sizes, accumulate(sizes), strict=True), 1):
+        min_rows = max(min_rows, rank * size * (head_rows / total) ** _EVENNESS_POWER)
 
-    # The largest even subset has the k largest topics, each cut to the size of the k-th.
-    even_rows = max(rank * count for rank, count in enumerate(sorted(counts, reverse=True), 1))
-    # Each row by which it misses `_EVEN` allows dropping 2.5 rows, which is half at a share of 60%.
-    min_rows = max(_MIN_KEPT * total, total - 2.5 * (_EVEN * total - even_rows))
-    by_number = {str(number): count for number, count in enumerate(counts)}
-    return max(tail_size, *divide(round(min_rows), by_number).values())
+    def is_high_enough(cap: int) -> bool:
+        num_kept = sum(min(size, cap) for size in sizes)
+        return num_kept >= round(min_rows) and cap >= _EVEN_SHARE * num_kept
+
+    return 1 + bisect_left(range(1, sizes[0]), True, key=is_high_enough)
 
 
-def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[str, Quota]:
-    """Spread each topic's total number of uses as evenly as possible over its rows.
+def _flatten(sizes: Mapping[str, float], temperature: float) -> dict[str, float]:
+    """Reduce the topics to sizes that are proportional to size ** (1 / temperature).
 
-    ``totals`` has the wanted uses, and ``counts`` the available rows. For 7 uses of 3 rows, each
-    row is used twice, and one random row a third time.
+    Rows are only removed, so some size has to stay as it is. That is the mean topic size of the
+    `_TAIL` of the rows, because the smallest topic may be a single mistake of a classifier.
     """
-    quota_by_topic = {}
-    for topic, count in counts.items():
-        repeats, remainder = divmod(totals[topic], count)
-        # With the rate 1, any row may get an extra repeat, and exactly `remainder` rows get it.
-        quota_by_topic[topic] = Quota(repeats, rate=float(remainder > 0), num_more=remainder)
-    return quota_by_topic
+    tail_rows = remaining = _TAIL * sum(sizes.values())
+    if not tail_rows:
+        return dict(sizes)
+    size_sum = 0.0
+    for size in sorted(sizes.values()):
+        taken = min(size, remaining)
+        size_sum += taken * size
+        remaining -= taken
+    tail_size = size_sum / tail_rows
+    return {
+        topic: min(size, tail_size * (size / tail_size) ** (1 / temperature))
+        for topic, size in sizes.items()
+    }
 
 
 def divide(total: int, counts: Mapping[str, int]) -> dict[str, int]:
@@ -244,28 +219,13 @@ def target_repeats(balance: Balance, counts: Mapping[str, int]) -> dict[str, int
     ``counts`` has the available rows of each topic. The result is as large as ``max_repeats`` and
     ``total`` allow, and is rounded by the largest remainder method.
     """
-    unnamed_fraction = 1 - sum(map(_as_decimal, balance.target.values()))
-    unnamed_rows = sum(count for topic, count in counts.items() if topic not in balance.target)
-    weights: dict[str, Fraction | float] = {}
-    for topic, count in counts.items():
-        if topic in balance.target:
-            weights[topic] = _as_decimal(balance.target[topic])
-        else:
-            weights[topic] = unnamed_fraction * count / unnamed_rows
-
+    weights = _target_weights(balance, counts)
     # The weights sum to less than 1 if some topics have no rows.
     total_weight = sum(weights.values())
     if not total_weight:
         return dict.fromkeys(counts, 0)
     fractions = {topic: weight / total_weight for topic, weight in weights.items()}
-
-    # The topic that runs out of rows first limits the size of the result.
-    limits = [
-        balance.max_repeats * counts[topic] / fraction
-        for topic, fraction in fractions.items()
-        if fraction
-    ]
-    total = int(min(limits))
+    total = int(_limit_total(balance, counts, fractions))
     if balance.total is not None:
         total = min(total, balance.total)
 
@@ -275,74 +235,42 @@ def target_repeats(balance: Balance, counts: Mapping[str, int]) -> dict[str, int
     num_missing = total - sum(repeats.values())
     for topic in by_remainder[:num_missing]:
         repeats[topic] += 1
-    return repeats
+    return {topic: min(repeats[topic], balance.max_repeats * counts[topic]) for topic in counts}
 
 
-def prepare_quota(
-    con: duckdb.DuckDBPyConnection, scan: Scan, max_rows: int, balance: Balance
-) -> None:
-    """Create the temporary table ``quota``, with one row per topic, which `repeats_sql` reads.
+def _target_weights(balance: Balance, counts: Mapping[str, int]) -> dict[str, Fraction]:
+    """Return the fraction of the result that ``target`` gives each topic with rows."""
+    unnamed_rows = sum(count for topic, count in counts.items() if topic not in balance.target)
+    unnamed_share = balance.unnamed_share
+    weights = {}
+    for topic, count in counts.items():
+        if topic in balance.target:
+            weights[topic] = _as_decimal(balance.target[topic])
+        else:
+            weights[topic] = unnamed_share * count / unnamed_rows
+    return weights
 
-    ``scan`` covers the rows that have passed the rules, of which there are at most ``max_rows``.
-    Their ``value`` is the random number `Balance.u`. The columns ``num_rows`` and ``num_uses`` have
-    each topic's size before resampling, and its expected size afterwards.
 
-    Rows with the prefix `UNUSABLE` are not counted, and are resampled at the rate of their topic.
-    A topic that only has such rows still gets a quota, because exports may use them.
+def _limit_total(
+    balance: Balance, counts: Mapping[str, int], fractions: Mapping[str, Fraction]
+) -> Fraction:
+    """Return the size of the result at which a topic runs out of rows.
+
+    A topic without rows sets no limit, so its first row must not reduce the result to almost
+    nothing. The limit of a topic with a few stray rows therefore only sets in gradually.
     """
-    rows: list[dict[str, str | float]] = []
+    unnamed_rows = sum(count for topic, count in counts.items() if topic not in balance.target)
+    stray_rows = min(Fraction(_STRAY_ROWS), _STRAY_SHARE * sum(counts.values()))
+    limits = []
+    for topic, fraction in fractions.items():
+        if fraction:
+            num_rows = counts[topic] if topic in balance.target else unnamed_rows
+            strayness = max(Fraction(0), 1 - num_rows / stray_rows)
+            limits.append((balance.max_repeats * counts[topic] / fraction, strayness))
 
-    def choose_ranks(all_counts: Mapping[str, int]) -> dict[str, int]:
-        """Return the rank of the last row that may get an extra repeat, if a topic has a limit."""
-        counts = {
-            key: count
-            for key, count in all_counts.items()
-            if not (key.startswith(UNUSABLE) and key[1:] in all_counts)
-        }
-        usable = {key: count for key, count in counts.items() if not key.startswith(UNUSABLE)}
-        by_topic = quotas(balance, {key.removeprefix(UNUSABLE): counts[key] for key in counts})
-        by_topic |= quotas(balance, usable)
-
-        rows.clear()
-        ranks = {}
-        for key, count in counts.items():
-            quota = by_topic[key.removeprefix(UNUSABLE)]
-            sizes = {"num_rows": count, "num_uses": quota.count_uses(count)}
-            rows.append({"topic": key, "repeats": quota.repeats, "rate": quota.rate, **sizes})
-            if quota.num_more and quota.num_more <= count:
-                ranks[key] = quota.num_more
-        return ranks
-
-    con.register("last_rows", find_ranked_rows(con, scan, max_rows, choose_ranks))
-    con.register("wanted", pa.Table.from_pylist(rows, _WANTED))
-    con.execute(f"""
-        CREATE OR REPLACE TEMP TABLE quota AS
-        SELECT ltrim(topic, '{UNUSABLE}') AS topic, repeats, rate, value AS last_u,
-            sample_id AS last_id, num_rows, num_uses,
-            NOT starts_with(wanted.topic, '{UNUSABLE}') AS is_usable
-        FROM wanted LEFT JOIN last_rows USING (topic)
-    """)
-    con.unregister("last_rows")
-    con.unregister("wanted")
-
-
-def repeats_sql(balance: Balance) -> str:
-    """Return SQL for how often a row is used, after a join with its topic's row of ``quota``.
-
-    All rows get the topic's base repeats, and a random selection gets one more. A row without a
-    topic is used once.
-    """
-    # `balance.u` is the row's random number in [0, 1). In the order of (u, sample_id), rows up to
-    # (last_u, last_id) are within the topic's limit. If last_u is NULL, all rows are.
-    within_limit = f"{balance.u} < last_u OR ({balance.u} = last_u AND sample_id <= last_id)"
-    extra_repeat = f"({balance.u} < rate AND (last_u IS NULL OR {within_limit}))::INTEGER"
-    return f"coalesce(repeats + {extra_repeat}, 1)"
-
-
-def absent_topics(con: duckdb.DuckDBPyConnection, balance: Balance) -> list[str]:
-    """Return the topics that balancing names, but no passed row has. Needs the table ``quota``."""
-    existing = {topic for (topic,) in con.execute("SELECT topic FROM quota").fetchall()}
-    return [topic for topic in balance.named_topics if topic not in existing]
+    firm_limits = [limit for limit, strayness in limits if not strayness]
+    firm_limit = min(firm_limits, default=Fraction(0))
+    return min(max(limit, strayness * firm_limit) for limit, strayness in limits)
 
 
 def _as_decimal(value: float) -> Fraction:

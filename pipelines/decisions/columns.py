@@ -35,6 +35,8 @@ NOT_FOR_RULES = (
     "embeddings",
 )
 GROUP_COUNTS = ("group_size", "group_captions")
+CONTENT_SQL = "content_hashes[1].content_hash || coalesce(' ' || content_hashes[1].start_s, '')"
+"""SQL for what a sample shows, whatever its name. Clips of one video differ by their start."""
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 
 
@@ -158,8 +160,10 @@ def scores_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:
 
 
 def scores_and_topic_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:
-    """Return the query of `scores_sql`, in which ``topic`` is null if no operator writes it."""
-    return f"{scores_sql(storage, parts)}\nUNION ALL BY NAME\nSELECT NULL AS topic WHERE false"
+    """Return the query of `scores_sql`, with nulls for the missing columns of resampling."""
+    contents = "STRUCT(content_hash VARCHAR, start_s DOUBLE, end_s DOUBLE)[]"
+    nulls = f"NULL AS topic, NULL AS subtopic, NULL::{contents} AS {CONTENT_HASHES.name}"
+    return f"{scores_sql(storage, parts)}\nUNION ALL BY NAME\nSELECT {nulls} WHERE false"
 
 
 def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:

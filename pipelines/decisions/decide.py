@@ -4,12 +4,16 @@ Rules apply in order. A rule with ``top`` keeps the best fraction of the rows th
 earlier rules. NULL fails a rule with the reason `<rule>:missing`. Afterwards, topics are balanced.
 A person's overrides outrank both, but they clear no error and move no cut-off.
 
+A *selection* is such a table for one set of packs, which can only use some of the rows. It has the
+dataset's rules, further rules, and quotas of its own. The dataset keeps the samples of all its
+selections (see `waivers`), so that they are captioned and encoded once.
+
 The first passes over the parts compute the *cut-offs* ("cuts"), which depend on all rows: the
 quantiles of ``top`` rules, and the topic quotas (see `ranks`). The last pass applies them.
 
-A part's fingerprint covers its inputs, the cut-offs, and the duplicate columns that rules read. If
-it is unchanged, the part is not recomputed. A recomputed part with the same result keeps its
-version, so later tables stay up to date.
+A part's fingerprint covers its inputs, the cut-offs, its waivers, and the duplicate columns that
+rules read. If it is unchanged, the part is not recomputed. A recomputed part with the same result
+keeps its version, so later tables stay up to date.
 """
 
 import json
@@ -21,7 +25,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property, partial
 from itertools import chain, takewhile
-from typing import Any, ClassVar, Literal, TypeVar
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 import duckdb
 import pyarrow as pa
@@ -29,7 +33,9 @@ import xxhash
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, NOT_IN_SUBSET, OVERRIDE, digest
+from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import (
@@ -41,18 +47,27 @@ from nextscale.infra.tables.records import (
     row_spec,
 )
 from nextscale.pipelines.decisions import balance
-from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
+from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import (
+    CONTENT_SQL,
     SAMPLE_COLUMNS,
     ScoredPart,
     duplicates_in,
     has_override_sql,
     scores_and_topic_sql,
-    scores_sql,
+)
+from nextscale.pipelines.decisions.quota import (
+    draw_sql,
+    level_sql,
+    prepare_quota,
+    read_topic_rows,
+    repeats_sql,
+    stratum_sql,
 )
 from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
-from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule, failure_sql
+from nextscale.pipelines.decisions.rules import Rule, check_rule, check_topic, failure_sql
 from nextscale.pipelines.decisions.values import VERSION, value_sql
+from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, NUM_WAIVED, WAIVED, Waivers
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table
@@ -65,9 +80,14 @@ MIN_PARTS_FOR_TASKS = 32  # Fewer parts are decided faster than workers can star
 # Opening a DuckDB connection takes longer than deciding a small part, so small parts share a task.
 ROWS_PER_TASK = 50_000  # A task gets no further part once it has this many rows.
 MAX_PARTS_PER_TASK = 16  # Many tiny parts still spread over several workers.
-_QUOTA_COLUMNS = "topic, repeats, rate, last_u, last_id"  # These decide a row's repeats.
+TOO_SMALL = "too_small_for_level"  # The reason for the images that a selection cannot use.
+BALANCE_VERSION = "balance_version"  # The metadata key of `balance.VERSION`.
+HAS_WHERE = "has_where"  # The metadata key for whether a selection has rules of its own.
+OWN_FINGERPRINT = "own_fingerprint"  # The metadata key of `Decision.own_fingerprint`.
 
 T = TypeVar("T")
+Cuts = dict[str, list[list[Any]]]
+"""The last kept rows of each rule with ``top``: [score, sample_id] or [score, group, sample_id]."""
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
 
 
@@ -83,8 +103,8 @@ class Decide:
     rules: tuple[Rule, ...] = ()
     # Resampling of topics among the samples that pass all rules. With null, nothing is balanced.
     balance: Balance | None = None
-    # Keep the cut-offs of `top` and `balance` when the dataset grows, so that earlier decisions do
-    # not change. Set it to false once to recompute them from all rows.
+    # Keep the cut-offs of rules with `top` when the dataset grows, so that they reject no earlier
+    # sample. Set it to false once to recompute them from all rows.
     hold_cuts: bool = False
 
     def __post_init__(self) -> None:
@@ -98,12 +118,12 @@ class Decide:
         """The SQL expression for a row's topic: ``balance.by``, or else the column ``topic``."""
         return f"{value_sql(self.balance.by if self.balance else 'topic')}::VARCHAR"
 
-    @property
-    def expressions(self) -> list[str]:
-        """All SQL expressions that the decisions evaluate: those of the rules, and the topic."""
-        topic = self.balance.by if self.balance else "topic"
-        exemptions = [rule.unless for rule in self.rules if rule.unless]
-        return [*(rule.expression for rule in self.rules), *exemptions, topic]
+    @cached_property
+    def balance_spec(self) -> str | None:
+        """A hash of the settings and the version of resampling, or None without resampling."""
+        if self.balance is None:
+            return None
+        return row_spec({"balance": self.balance, "version": balance.VERSION})
 
     @cached_property
     def early_rules(self) -> tuple[Rule, ...]:
@@ -124,29 +144,44 @@ class Decide:
         for rule in self.rules:
             check_rule(rule, columns)
         if self.balance:
-            sql_type = check_expression(self.balance.by, columns, "decide.balance.by")
-            if sql_type != "VARCHAR":
-                raise ConfigError(
-                    f"decide.balance.by: `{self.balance.by}` is {sql_type}, expected text"
-                )
+            check_topic(self.balance.by, columns, "decide.balance.by")
+
+
+class Usability(NamedTuple):
+    """What resampling knows about the documents that a sample can become."""
+
+    # An SQL condition. Other samples cannot become any document, and are not resampled.
+    counted: str = "true"
+    max_cropped: float | None = None  # The setting of `documents`, if each sample has one size.
+
+
+@dataclass(frozen=True)
+class Selection:
+    """A set of packs that selects its own samples from a dataset."""
+
+    name: str
+    level: int = 0  # Only samples that reach this level are selected.
+    rules: tuple[Rule, ...] = ()  # They follow the dataset's rules, and outrank all overrides.
+    sizes: tuple[Size, ...] = ()  # The tokenizer's sizes at the level, unless they are the paper's.
 
 
 @dataclass(frozen=True)
 class Decision(Table):
-    """The table of decisions of a dataset: its inputs and its rules."""
+    """A table of decisions about the samples of a dataset: its inputs and its rules."""
 
     dataset: str
     parts: tuple[ScoredPart, ...]
     config: Decide
     # The kind of table. "caption_decisions" has the rules that apply after captioning, and
-    # "component_decisions" has the `where` condition of a mixture component.
+    # "component_decisions" has a `selection`.
     stage: Stage = "decisions"
-    # An SQL condition for the rows that can become documents. Only they count for the quotas.
-    usable: str = "true"
+    usability: Usability = Usability()
+    selection: Selection | None = None
+    waivers: Waivers = Waivers()
 
     @property
     def table(self) -> str:
-        return Tables(self.stage).of(self.dataset)
+        return Tables(self.stage).of(self.selection.name if self.selection else self.dataset)
 
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
@@ -154,21 +189,47 @@ class Decision(Table):
         records = {record.table: record for part in self.parts for record in part.tables}
         return tuple(records.values())
 
+    @property
+    def rules(self) -> tuple[Rule, ...]:
+        """The dataset's rules in the order in which they apply, and then those of a selection."""
+        return (*self.config.applied_rules, *(self.selection.rules if self.selection else ()))
+
+    @property
+    def level_sql(self) -> str:
+        """SQL for the highest level that a sample reaches, or "" if samples have no size."""
+        if self.usability.max_cropped is None:
+            return ""
+        selection = self.selection or Selection("")
+        return level_sql(self.usability.max_cropped, selection.level, selection.sizes)
+
+    @property
+    def spec(self) -> dict[str, Any]:
+        return {"decide": self.config} | ({"selection": self.selection} if self.selection else {})
+
     @cached_property
     def row_spec(self) -> str:
-        return row_spec({"decide": self.config})
+        return row_spec(self.spec)
+
+    @cached_property
+    def own_fingerprint(self) -> str:
+        """A hash of the dataset's settings and scores, which its selections have too."""
+        # Quantiles and caps depend on all rows, so that new rows may change every decision.
+        of_inputs = fingerprint(row_spec({"decide": self.config}), self.inputs)
+        spec = self.config.balance_spec
+        return digest(of_inputs, spec) if spec else of_inputs
 
     @cached_property
     def fingerprint(self) -> str:
-        # Quantiles and caps depend on all rows, so that new rows may change every decision.
-        of_inputs = fingerprint(self.row_spec, self.inputs)
-        if self.config.balance is None or not self.config.balance.depends_on_counts:
-            return of_inputs
-        # These are not in `row_spec`, because `hold_cuts` must survive their changes.
-        return digest(of_inputs, str(balance.VERSION), self.usable)
+        # Packs are left out, because they only gain samples that this table has selected.
+        further = [record.version for record in self.waivers.selections]
+        if self.config.balance or self.selection:
+            further += [self.row_spec, json.dumps(self.usability)]
+        return digest(self.own_fingerprint, *further) if further else self.own_fingerprint
 
     def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
-        """Return whether the table still uses frozen cut-offs, although ``hold_cuts`` is off."""
+        """Return whether the table keeps earlier cut-offs or packed samples, but should not."""
+        if self.selection and old.metadata.get(NUM_WAIVED) and self.waivers.packs is None:
+            return True
         return bool(old.metadata["cuts"]["held"]) and not self.config.hold_cuts
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
@@ -180,78 +241,104 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     table = decision.table
     config = decision.config
     old = load_record(storage, table)
-    # "Cuts" are the cut-offs that depend on all rows: the quantiles of `top` rules, and the topic
-    # quotas. With unchanged rules, `hold_cuts` keeps the cut-offs of the previous run.
-    previous_cuts = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
     started_s = time.time()
-    parts = tuple(_without_unused_duplicates(part, config) for part in decision.parts)
+    held = _load_held_cuts(storage, decision)
+    parts = tuple(_without_unused_duplicates(part, decision) for part in decision.parts)
     decision_of_parts = replace(decision, parts=parts)
 
     with databases.borrow(storage, *databases.machine_limits()) as con:
-        # This also stores the new cut-offs in temporary tables of `con`, which `read_cuts` reads.
-        rejection_sqls = prepare_cuts(con, storage, parts, config, decision.usable)
-        cuts = read_cuts(con, config)
-        metadata = _describe_balance(con, decision)
-        if config.hold_cuts and previous_cuts is not None:
-            for name, change in changed_cuts(previous_cuts, cuts).items():
-                logger.warning(
-                    f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows"
-                )
-            restore_cuts(con, config, previous_cuts)
-            cuts = read_cuts(con, config) | {"held": True}
-        if config.balance:
-            for topic in absent_topics(con, config.balance):
-                logger.warning(
-                    f"  note: decide.balance names the topic `{topic}`, which no kept row of "
-                    f"{table} has"
-                )
+        rejection_sqls = prepare_cuts(con, storage, decision_of_parts, held)
+        cuts = {"quantiles": read_cuts(con, decision), "held": held is not None}
+        metadata: dict[str, Any] = {"cuts": cuts}
+        metadata |= _describe_balance(con, decision)
+        if decision.selection is None:
+            _note_held_cuts(con, decision)
+        written = _update_parts(con, storage, decision_of_parts, rejection_sqls, old)
+        if decision.waivers != Waivers() and written:
+            rows = scan_files(storage, [f"{table}/{part.file}" for part in written])
+            query = f"SELECT count(*) FROM {rows} WHERE reason = '{WAIVED}'"
+            [(metadata[NUM_WAIVED],)] = con.execute(query).fetchall()
 
-        written = _update_parts(con, storage, decision_of_parts, rejection_sqls, cuts, old)
-
-    metadata["cuts"] = cuts
+    if config.balance:
+        _note_missing_topics(config.balance, metadata["topic_rows"], table)
     record = TableRecord(
         table, decision.fingerprint, decision.row_spec, "sample_id", written, metadata
     )
-    return finish(storage, record, {"decide": config}, decision.inputs, started_s)
+    return finish(storage, record, decision.spec, decision.inputs, started_s)
+
+
+def _note_missing_topics(settings: Balance, topics: Collection[str], table: str) -> None:
+    for topic in settings.named_topics:
+        if topic not in topics and not (
+            settings.bans(topic) and Tables.COMPONENT_DECISIONS.includes(table)
+        ):
+            logger.warning(
+                f"  note: decide.balance names the topic `{topic}`, which no usable row of "
+                f"{table} has"
+            )
+
+
+def _load_held_cuts(storage: Storage, decision: Decision) -> Cuts | None:
+    """Return the dataset's earlier cut-offs, if `hold_cuts` is set and its rules are the same."""
+    if not decision.config.hold_cuts:
+        return None
+    earlier = load_record(storage, Tables.DECISIONS.of(decision.dataset))
+    if earlier is None or earlier.row_spec != row_spec({"decide": decision.config}):
+        return None
+    return dict(earlier.metadata["cuts"]["quantiles"])
 
 
 def _describe_balance(con: duckdb.DuckDBPyConnection, decision: Decision) -> dict[str, Any]:
-    """Return the record's metadata on resampling, with each topic's rows and wanted uses."""
-    settings = decision.config.balance
-    if settings is None:
+    """Return the record's metadata on resampling, with the counted rows of each topic."""
+    if decision.config.balance is None:
         return {}
-    topics = con.execute("""
-        SELECT topic, num_rows, num_uses FROM quota
-        QUALIFY is_usable OR NOT bool_or(is_usable) OVER () ORDER BY topic
-    """).fetchall()
     return {
-        "balance_spec": row_spec({"balance": settings}),
-        "usable": decision.usable,
-        "topic_rows": {topic: num_rows for topic, num_rows, _ in topics},
-        "topic_uses": {topic: num_uses for topic, _, num_uses in topics},
+        "dataset": decision.dataset,
+        BALANCE_SPEC: decision.config.balance_spec,
+        BALANCE_VERSION: balance.VERSION,
+        OWN_FINGERPRINT: decision.own_fingerprint,
+        HAS_WHERE: len(decision.rules) > len(decision.config.rules),
+        "usability": list(decision.usability),
+        "topic_rows": read_topic_rows(con),
+        "topic_uses": read_topic_rows(con, "num_uses"),
     }
 
 
-def _without_unused_duplicates(part: ScoredPart, config: Decide) -> ScoredPart:
+def _list_expressions(decision: Decision) -> list[str]:
+    of_rules = (expression for rule in decision.rules for expression in rule.expressions)
+    return [*of_rules, decision.config.balance.by if decision.config.balance else "topic"]
+
+
+def _without_unused_duplicates(part: ScoredPart, decision: Decision) -> ScoredPart:
     """Return a part without the duplicate tables that no rule reads.
 
     Score tables always stay, because each of them may contain an error for a row.
     """
-    used = (record for record in part.duplicates if duplicates_in(record, config.expressions))
+    expressions = _list_expressions(decision)
+    used = (record for record in part.duplicates if duplicates_in(record, expressions))
     return replace(part, duplicates=tuple(used))
 
 
 def _part_fingerprints(
-    con: duckdb.DuckDBPyConnection, storage: Storage, decision: Decision, cuts: dict[str, Any]
+    con: duckdb.DuckDBPyConnection, storage: Storage, decision: Decision
 ) -> list[str]:
     """Return for each part a digest of the rules, cut-offs and inputs that decide its rows."""
     parts = decision.parts
-    rules_digest = digest(decision.row_spec, json.dumps([cuts["quantiles"], cuts["quota"]]))
+    expressions = _list_expressions(decision)
+    quota: list[Any] = []
+    if decision.config.balance:
+        quota += con.execute(
+            "SELECT * EXCLUDE (num_rows, num_uses) FROM quota ORDER BY stratum"
+        ).fetchall()
+        quota.append(decision.config.balance_spec)
+    if decision.config.balance or decision.selection:
+        quota.append(decision.usability)
+    rules_digest = digest(decision.row_spec, json.dumps([read_cuts(con, decision), quota]))
 
     def used_duplicate_columns(part: ScoredPart) -> list[tuple[str, list[str]]]:
         """Return each of the part's duplicate files with the columns that rules read."""
         return [
-            (record.path(part.place.index), duplicates_in(record, decision.config.expressions))
+            (record.path(part.place.index), duplicates_in(record, expressions))
             for record in part.duplicates
         ]
 
@@ -270,37 +357,38 @@ def _update_parts(
     storage: Storage,
     decision: Decision,
     failures: list[str],
-    cuts: dict[str, Any],
     old: TableRecord | None,
 ) -> tuple[Part, ...]:
     """Compute the parts whose inputs or cut-offs have changed, and return all parts in order.
 
-    ``failures`` has each rule's SQL for the rejection reason, and ``cuts`` has the quantiles and
-    topic quotas. ``con`` must contain the temporary tables of `prepare_cuts`.
+    ``failures`` is the result of `prepare_cuts`, whose temporary tables ``con`` must contain.
     ``old`` is the previous version of the table.
     """
-    config = decision.config
-    is_component = decision.stage == "component_decisions"
-    fingerprints = _part_fingerprints(con, storage, decision, cuts)
+    cut_tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
+    fingerprints = _part_fingerprints(con, storage, decision)
+    waivers = decision.waivers.create(con, storage, decision.parts)
+    for number, waived in enumerate(map(waivers, range(len(fingerprints)))):
+        if len(waived):
+            fingerprints[number] = digest(fingerprints[number], _digest_rows(waived))
+
     stored_parts = {part.fingerprint: part for part in old.parts} if old else {}
     outdated = {
-        fingerprint: part
-        for fingerprint, part in zip(fingerprints, decision.parts, strict=True)
-        if fingerprint not in stored_parts
+        number: part
+        for number, part in enumerate(decision.parts)
+        if fingerprints[number] not in stored_parts
     }
-
     num_rows = sum(part.num_rows for part in outdated.values())
     progress = Progress(decision.table, num_rows)
     writer = WholeTable(storage, decision.table, decision.fingerprint, DECISIONS, "sample_id")
     tasks = (
         (
-            writer.for_part(part.place.origin, fingerprint),
+            writer.for_part(part.place.origin, fingerprints[number]),
             part.place.origin,
-            decisions_sql(storage, (part,), config, failures, is_component),
+            decisions_sql(storage, replace(decision, parts=(part,)), failures),
+            waivers(number),
         )
-        for fingerprint, part in outdated.items()
+        for number, part in outdated.items()
     )
-    cut_tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
     for written in _map_parts(con, storage, _write_part, tasks, outdated.values(), cut_tables):
         stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
@@ -368,10 +456,21 @@ def _digest_columns(
     return hasher.hexdigest()
 
 
+def _digest_rows(rows: pa.Table) -> str:
+    [batch] = rows.combine_chunks().to_batches()
+    return xxhash.xxh3_128_hexdigest(batch.serialize())
+
+
 def _write_part(
-    con: duckdb.DuckDBPyConnection, storage: Storage, writer: WholeTable, origin: str, query: str
+    con: duckdb.DuckDBPyConnection,
+    storage: Storage,
+    writer: WholeTable,
+    origin: str,
+    query: str,
+    waivers: pa.Table,
 ) -> Part:
     """Write the result of a query as the part with this origin, and return the part's record."""
+    con.register("waivers", waivers)
     return writer.write(origin, lambda: _fetch(con, storage, query))
 
 
@@ -381,29 +480,25 @@ def _fetch(con: duckdb.DuckDBPyConnection, storage: Storage, query: str) -> pa.T
 
 
 def prepare_cuts(
-    con: duckdb.DuckDBPyConnection,
-    storage: Storage,
-    parts: tuple[ScoredPart, ...],
-    config: Decide,
-    usable: str = "true",
+    con: duckdb.DuckDBPyConnection, storage: Storage, decision: Decision, held: Cuts | None = None
 ) -> list[str]:
     """Compute the cut-offs that depend on all rows, and store them as temporary tables.
 
-    If rule n has ``top``, the table ``cut_<n>`` gets the score and id of its last kept row.
+    If rule n has ``top``, the table ``cut_<n>`` gets the last kept row of each of its groups.
     Balancing creates the table ``quota``. Tables from earlier calls are replaced.
 
     Args:
         con: The connection in which the tables are created.
         storage: The workspace.
-        parts: All parts of the dataset.
-        config: The rules and the balancing.
-        usable: An SQL condition for the rows that count for the quotas (see `prepare_quota`).
+        decision: The rules and the balancing, with all parts of the dataset.
+        held: Earlier cut-offs of the dataset's rules, which replace the computed ones.
 
     Returns:
-        For each of the `Decide.applied_rules`, an SQL expression over the columns of `scores_sql`.
-        It gives the reason for a rejection, or NULL if the row passes.
+        For each of the `Decision.rules`, an SQL expression over the scores. It gives the reason for
+        a rejection, or NULL if the row passes. A selection's rules follow one for the size.
     """
-    max_rows = sum(part.num_rows for part in parts)
+    config = decision.config
+    max_rows = sum(part.num_rows for part in decision.parts)
     cuts: list[str] = []
     failures: list[str] = []
 
@@ -411,31 +506,45 @@ def prepare_cuts(
         """Return the scan over the rows that have passed the rules so far."""
         passed = " AND ".join(f"({sql}) IS NULL" for sql in ("error", *failures))
         columns = f"{topic} AS topic, {value} AS value, sample_id"
-        return partial(_scan_parts, con, storage, parts, columns, passed, cuts)
+        return partial(_scan_parts, con, storage, decision.parts, columns, passed, cuts)
 
-    for number, rule in enumerate(config.applied_rules):
+    level = decision.selection.level if decision.selection else 0
+    for number, rule in enumerate(decision.rules):
+        if number == len(config.rules) and decision.level_sql:
+            failures.append(f"if({decision.level_sql} < {level}, '{TOO_SMALL}', NULL)")
         cut = None
         if rule.top is not None:
             cut = f"cut_{number}"
             value = value_sql(rule.expression)
             if rule.unless:
                 value = f"CASE WHEN {value_sql(rule.unless)} THEN NULL ELSE {value} END"
-            scan = scan_passed("''", value)
+            scan = scan_passed(rule.group_sql, value)
             choose_ranks = partial(_rank_of_last_kept, rule.top)
-            last_row = find_ranked_rows(con, scan, max_rows, choose_ranks, is_descending=True)
-            con.register("last_row", last_row)
-            con.execute(
-                f"CREATE OR REPLACE TEMP TABLE {cut} AS "
-                "SELECT value AS score, sample_id FROM last_row"
-            )
-            con.unregister("last_row")
+            last_rows = find_ranked_rows(con, scan, max_rows, choose_ranks, is_descending=True)
+            con.register("last_rows", last_rows)
+            con.execute(f"""
+                CREATE OR REPLACE TEMP TABLE {cut} AS
+                SELECT value AS _score, topic AS _group, sample_id AS _id, value AS _computed
+                FROM last_rows
+            """)
+            con.unregister("last_rows")
             cuts.append(cut)
+            if held is not None and number < len(config.rules):
+                _hold_cut(con, cut, held[rule.name])
         failures.append(failure_sql(rule, cut))
 
     if config.balance:
-        topic = f"if({usable}, '', '{balance.UNUSABLE}') || {config.topic}"
-        prepare_quota(con, scan_passed(topic, config.balance.u), max_rows, config.balance)
+        scan = scan_passed(_stratum_sql(decision), draw_sql(config.balance, CONTENT_SQL))
+        prepare_quota(con, scan, max_rows, config.balance, level)
     return failures
+
+
+def _stratum_sql(decision: Decision) -> str:
+    """Return SQL for a row's stratum, which is NULL if the row is not resampled."""
+    config = decision.config
+    assert config.balance is not None
+    stratum = stratum_sql(config.balance, config.topic, decision.level_sql)
+    return f"if({decision.usability.counted}, {stratum}, NULL)"
 
 
 def _rank_of_last_kept(fraction: float, counts: Mapping[str, int]) -> dict[str, int]:
@@ -457,7 +566,7 @@ def _scan_parts(
     """Implement `Scan` for some ``columns`` of the rows that meet a condition with the ``cuts``."""
 
     def query_of(part: ScoredPart) -> str:
-        rows = f"SELECT {columns} FROM ({scores_sql(storage, (part,))}) WHERE {condition}"
+        rows = f"SELECT {columns} FROM ({scores_and_topic_sql(storage, (part,))}) WHERE {condition}"
         return (
             f"WITH ranked AS (FROM ({rows}) WHERE topic IS NOT NULL AND value IS NOT NULL) {query}"
         )
@@ -470,101 +579,97 @@ def _scan_parts(
         con.unregister(name)
 
 
-def read_cuts(con: duckdb.DuckDBPyConnection, config: Decide) -> dict[str, Any]:
-    """Return the cut-offs that `prepare_cuts` has computed, as JSON values.
-
-    ``quantiles`` has the last kept row [score, sample_id] of each ``top`` rule, and ``quota`` has
-    one row per balanced topic. ``held`` is false, because they are not from an earlier run.
-    """
+def read_cuts(con: duckdb.DuckDBPyConnection, decision: Decision) -> Cuts:
+    """Return the cut-offs that `prepare_cuts` has computed for the dataset's and its own rules."""
     quantiles = {}
-    for number, rule in enumerate(config.rules):
+    for number, rule in enumerate(decision.rules):
         if rule.top is not None:
-            rows = con.execute(f"FROM cut_{number}").fetchall()
-            quantiles[rule.name] = [list(row) for row in rows]
-    query = f"SELECT {_QUOTA_COLUMNS} FROM quota ORDER BY topic"
-    quota = con.execute(query).fetchall() if config.balance else []
-    return {"quantiles": quantiles, "quota": [list(row) for row in quota], "held": False}
+            columns = "_score, _group, _id" if rule.within else "_score, _id"
+            rows = con.execute(f"SELECT {columns} FROM cut_{number} ORDER BY _group").fetchall()
+            name = rule.name if number < len(decision.config.rules) else f"{number}:{rule.name}"
+            quantiles[name] = [list(row) for row in rows]
+    return quantiles
 
 
-def changed_cuts(held: dict[str, Any], cuts: dict[str, Any]) -> dict[str, str]:
-    """Return "<held score> instead of <new score>" for each ``top`` rule whose cut-off differs.
-
-    ``held`` has the cut-offs of an earlier run, and ``cuts`` the new ones (see `read_cuts`).
-    """
-    changes = {}
-    for name, held_rows in held["quantiles"].items():
-        # A cut-off is a single row [score, sample_id], or is empty if no row had a score.
-        new_rows = cuts["quantiles"][name]
-        held_score = held_rows[0][0] if held_rows else None
-        new_score = new_rows[0][0] if new_rows else None
-        if held_score != new_score:
-            scores = (held_score, new_score)
-            texts = ["none" if score is None else f"{score:.4g}" for score in scores]
-            changes[name] = " instead of ".join(texts)
-    return changes
+def _hold_cut(con: duckdb.DuckDBPyConnection, cut: str, rows: list[list[Any]]) -> None:
+    """Overwrite a table of cut-offs with earlier ``rows``. A new group keeps its new cut-off."""
+    for score, *groups, sample_id in rows:
+        [group] = groups or [""]
+        deleted = con.execute(f"DELETE FROM {cut} WHERE _group = ? RETURNING _computed", [group])
+        [(computed,)] = deleted.fetchall() or [(None,)]
+        con.execute(f"INSERT INTO {cut} VALUES (?, ?, ?, ?)", [score, group, sample_id, computed])
 
 
-def restore_cuts(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str, Any]) -> None:
-    """Overwrite the cut-off tables in ``con`` with the ``held`` values of an earlier run.
-
-    This keeps decisions stable when a dataset grows. Topics without an earlier quota keep their new
-    quota.
-    """
-    for number, rule in enumerate(config.rules):
-        if rule.top is not None and held["quantiles"][rule.name]:
-            con.execute(f"DELETE FROM cut_{number}")
-            con.executemany(f"INSERT INTO cut_{number} VALUES (?, ?)", held["quantiles"][rule.name])
-    for row in held["quota"]:
-        topic = row[0]
-        con.execute("DELETE FROM quota WHERE topic = ?", [topic])
-        con.execute(f"INSERT INTO quota ({_QUOTA_COLUMNS}) VALUES (?, ?, ?, ?, ?)", row)
+def _note_held_cuts(con: duckdb.DuckDBPyConnection, decision: Decision) -> None:
+    """Log for each rule with ``top`` the held cut-off that is furthest from the computed one."""
+    for number, rule in enumerate(decision.config.applied_rules):
+        query = f"""
+            SELECT _score, _computed FROM cut_{number} WHERE _score IS DISTINCT FROM _computed
+            ORDER BY abs(_score::DOUBLE - _computed) DESC LIMIT 1
+        """
+        for held, computed in con.execute(query).fetchall() if rule.top else ():
+            logger.warning(
+                f"  note: {decision.table} keeps the cut-off of `{rule.name}`: {held:.4g} instead "
+                f"of {'none' if computed is None else format(computed, '.4g')} from all rows"
+            )
 
 
-def decisions_sql(
-    storage: Storage,
-    parts: tuple[ScoredPart, ...],
-    config: Decide,
-    failures: list[str],
-    is_component: bool = False,
-) -> str:
+def decisions_sql(storage: Storage, decision: Decision, failures: list[str]) -> str:
     """Return a query for each sample's status, reason, failed rules, topic and repeats.
 
-    Args:
-        storage: The workspace.
-        parts: The parts whose samples are decided.
-        config: The rules and the balancing.
-        failures: The result of `prepare_cuts`, whose temporary tables the query also needs.
-        is_component: Whether the rules are the `where` of a mixture. A sample that a person keeps
-            in its dataset does not belong to every component.
+    ``failures`` is the result of `prepare_cuts`. The query needs its temporary tables, and a table
+    ``waivers`` from `Waivers.create`.
     """
+    config = decision.config
+    parts = decision.parts
     base = scores_and_topic_sql(storage, parts)
-    is_dropped = has_override_sql(storage, parts, "drop")
-    is_rescued = "false" if is_component else has_override_sql(storage, parts, "keep")
+    base = f"SELECT *, {has_override_sql(storage, parts, 'drop')} AS _is_dropped FROM ({base})"
     reasons = [f"if(_is_dropped, '{OVERRIDE}', NULL)", *failures]
-    base = f"SELECT *, {is_dropped} AS _is_dropped FROM ({base})"
     failed = f"list_filter([{', '.join(reasons)}]::VARCHAR[], lambda x: x IS NOT NULL)"
-    judged = (
-        f"SELECT sample_id, error, {config.topic} AS topic, {failed} AS failed_rules FROM ({base})"
-    )
-    uses = "1"
+    # A sample that a person keeps in its dataset does not belong to every selection.
+    own_failures = failures[len(config.rules) :]
+    rescues = [has_override_sql(storage, parts, "keep")]
+    rescues += [f"({failure}) IS NULL" for failure in own_failures]
+    judged = f"""
+        SELECT sample_id, error, {config.topic} AS topic, {failed} AS failed_rules,
+            {" AND ".join(rescues)} AS is_rescued
+    """
+
+    uses = "1 AS uses, false AS is_waived, true AS is_counted"
     if config.balance:
-        judged = f"SELECT * FROM ({judged}) LEFT JOIN quota USING (topic)"
+        judged += f", {_stratum_sql(decision)} AS stratum, {CONTENT_SQL} AS content FROM ({base})"
+        judged = f"""
+            FROM ({judged}) LEFT JOIN quota USING (stratum) LEFT JOIN waivers USING (sample_id)
+        """
         # Only passed rows need their random number, which costs an MD5 hash each.
-        passed = f"error IS NULL AND (len(failed_rules) = 0 OR {is_rescued})"
-        uses = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
+        passed = "error IS NULL AND (len(failed_rules) = 0 OR is_rescued)"
+        repeats = repeats_sql(draw_sql(config.balance, "content"))
+        uses = f"""
+            CASE WHEN {passed} THEN {repeats} END AS drawn,
+            min_repeats IS NOT NULL AND is_banned IS NOT TRUE
+                AND (drawn = 0 OR drawn < min_repeats) IS TRUE AS is_waived,
+            if(is_waived, min_repeats, drawn) AS uses
+        """
+    else:
+        judged += f" FROM ({base})"
+    dropped = "'balance:' || topic"
+    if decision.selection:
+        dropped = f"if(is_counted, {dropped}, '{TOO_SMALL}')"
+
     # Some samples have an error so that nothing reads them, but they count as rejected.
     return f"""
         SELECT sample_id,
           CASE WHEN error.type IN ('{FORGOTTEN}', '{NOT_IN_SUBSET}', '{NO_CLIP}') THEN 'rejected'
                WHEN error IS NOT NULL THEN 'failed'
-               WHEN is_rescued THEN 'kept'
+               WHEN is_rescued OR is_waived THEN 'kept'
                WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
           CASE WHEN error.type IN ('{FORGOTTEN}', '{NOT_IN_SUBSET}') THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type
-               WHEN is_rescued THEN '{OVERRIDE}'
+               WHEN is_rescued AND (uses <= 1 OR NOT is_waived) THEN '{OVERRIDE}'
+               WHEN is_waived THEN '{WAIVED}'
                WHEN len(failed_rules) > 0 THEN failed_rules[1]
-               WHEN uses = 0 THEN 'balance:' || topic END AS reason,
+               WHEN uses = 0 THEN {dropped} END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,
-          topic, if(status = 'kept', greatest(uses, 1), 0)::INTEGER AS repeats
-        FROM (SELECT *, {uses} AS uses, {is_rescued} AS is_rescued FROM ({judged}))
+          topic, if(status = 'kept', greatest(uses, is_rescued::INTEGER), 0)::INTEGER AS repeats
+        FROM (SELECT *, {uses} FROM ({judged}))
     """

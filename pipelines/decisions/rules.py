@@ -7,8 +7,9 @@ queries, table functions, further statements and unknown columns are rejected.
 
 import difflib
 import json
+import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -58,6 +59,9 @@ class Rule:
     # SQL condition for the rows that pass a rule with `top` without being ranked, such as those
     # that another rule has judged by a given score.
     unless: str | None = None
+    # SQL expression that divides the rows into groups, such as `topic`. `top` then keeps its
+    # fraction of each group. Rows without a value form one group.
+    within: str | None = None
 
     def __post_init__(self) -> None:
         reserved = ("balance", FORGOTTEN, NOT_IN_SUBSET, OVERRIDE)
@@ -73,6 +77,8 @@ class Rule:
             raise ConfigError(
                 f"rule `{self.name}`: `unless` is for `top`: add it to `keep` with OR"
             )
+        if self.within is not None and is_condition:
+            raise ConfigError(f"rule `{self.name}`: `within` is for `top`: remove it")
         if self.top is not None and not 0 < self.top <= 1:
             raise ConfigError(f"rule `{self.name}`: top is {self.top}, use a fraction up to 1")
 
@@ -84,20 +90,35 @@ class Rule:
         return expression
 
     @property
+    def expressions(self) -> list[str]:
+        """All SQL expressions that the rule evaluates."""
+        return [self.expression, *filter(None, (self.unless, self.within))]
+
+    @property
     def columns(self) -> frozenset[str]:
         """The lowercase names of the columns that a validated rule reads."""
-        return columns_of(self.expression) | columns_of(self.unless or "false")
+        return frozenset().union(*map(columns_of, self.expressions))
+
+    @property
+    def group_sql(self) -> str:
+        """SQL for the name of the group in which ``top`` ranks a row."""
+        return f"coalesce({value_sql(self.within)}::VARCHAR, '')" if self.within else "''"
 
     @property
     def text(self) -> str:
         """What the rule keeps, for people."""
+        groups = f" within {self.within}" if self.within else ""
         exemption = f" unless {self.unless}" if self.unless else ""
-        return self.keep or f"top {self.top:g} by {self.by}{exemption}"
+        return self.keep or f"top {self.top:g} by {self.by}{groups}{exemption}"
 
-    def condition(self, cut_off: float) -> str:
-        """Return the SQL condition for passing a rule with ``top``, given its lowest kept value."""
+    def condition(self, last_kept: Sequence[Sequence[Any]]) -> str:
+        """Return the SQL condition for passing a rule with ``top``, given its `decide.Cuts`."""
+        cut_off = f"'{float(last_kept[0][0] if last_kept else math.inf)!r}'::DOUBLE"
+        if self.within and last_kept:
+            cases = (f"WHEN {literal(row[1])} THEN '{row[0]!r}'::DOUBLE" for row in last_kept)
+            cut_off = f"CASE coalesce(({self.within}\n)::VARCHAR, '') {' '.join(cases)} END"
         exemption = f" OR ({self.unless}\n)" if self.unless else ""
-        return f"({self.by}\n) >= '{cut_off!r}'::DOUBLE{exemption}"
+        return f"({self.by}\n) >= {cut_off}{exemption}"
 
 
 def may_keep_sql(rules: Iterable[Rule]) -> str | None:
@@ -111,6 +132,8 @@ def check_rule(rule: Rule, columns: pa.Schema) -> None:
     """Raise ConfigError if a rule cannot be applied to these columns."""
     if rule.unless is not None:
         check_condition(rule.unless, columns, f"`unless` of rule `{rule.name}`")
+    if rule.within is not None:
+        check_topic(rule.within, columns, f"`within` of rule `{rule.name}`")
     kind = check_expression(rule.expression, columns, f"rule `{rule.name}`")
     if rule.keep is not None and kind != "BOOLEAN":
         raise ConfigError(
@@ -130,6 +153,14 @@ def check_condition(condition: str, columns: pa.Schema, place: str) -> None:
     sql_type = check_expression(condition, columns, place)
     if sql_type != "BOOLEAN":
         raise ConfigError(f"{place}: `{condition}` is {sql_type}, expected a condition")
+
+
+def check_topic(expression: str, columns: pa.Schema, place: str) -> None:
+    """Raise ConfigError unless an untrusted SQL expression gives each row one text."""
+    sql_type = check_expression(expression, columns, place)
+    if sql_type != "VARCHAR":
+        fix = f": choose one label, as in `{expression}[1]`" if sql_type.endswith("[]") else ""
+        raise ConfigError(f"{place}: `{expression}` is {sql_type}, expected text{fix}")
 
 
 def check_expression(expression: str, columns: pa.Schema, place: str) -> str:
@@ -273,15 +304,16 @@ def _first_line(message: str) -> str:
 def failure_sql(rule: Rule, cut: str | None) -> str:
     """Return SQL for the reason why a row fails a rule, NULL if it passes.
 
-    For a ``top`` rule, ``cut`` names a table with the score and sample_id of the last kept row.
+    For a ``top`` rule, ``cut`` names a table with the last kept row of each group.
     """
     name = rule.name.replace("'", "''")
     value = value_sql(rule.expression)
     if cut is None:
         passes = value
     else:
-        last_score = f"(SELECT score FROM {quote(cut)})"
-        last_id = f"(SELECT sample_id FROM {quote(cut)})"
+        last_row = f"FROM {quote(cut)} WHERE _group = {rule.group_sql}"
+        last_score = f"(SELECT _score {last_row})"
+        last_id = f"(SELECT _id {last_row})"
         passes = f"({value} > {last_score} OR ({value} = {last_score} AND sample_id <= {last_id}))"
     exempt = f"WHEN {value_sql(rule.unless)} THEN NULL " if rule.unless else ""
     return (

@@ -4,7 +4,7 @@ The rules come from the record of the run, because the recipe may have changed, 
 overridden on the command line.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -17,7 +17,15 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, group_by_source
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
-from nextscale.pipelines.decisions.decide import Decide, Decision, Stage, prepare_cuts, restore_cuts
+from nextscale.pipelines.decisions.decide import (
+    OWN_FINGERPRINT,
+    Cuts,
+    Decide,
+    Decision,
+    Stage,
+    Usability,
+    prepare_cuts,
+)
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.sources.parts import dataset_parts
@@ -32,7 +40,7 @@ class Arrivals(NamedTuple):
     rule: Rule
     rows: str  # An SQL query for the rows.
     failure: str  # An SQL expression for why a row fails the rule (see `rules.failure_sql`).
-    cut: str | None  # For a `top` rule, the table with the score and id of the last kept row.
+    cut: str | None  # For a `top` rule, the table with the last kept row of each group.
 
 
 @dataclass(frozen=True)
@@ -44,8 +52,12 @@ class Decided:
     config: Decide
     parts: tuple[ScoredPart, ...]
     stale: bool  # Whether the inputs or the recipe's rules have changed since the decisions.
-    held: dict[str, Any] | None = None  # The earlier cut-offs that `hold_cuts` has kept.
-    usable: str = "true"  # See `Decision.usable`.
+    held: Cuts | None = None  # The earlier cut-offs that `hold_cuts` has kept.
+    usability: Usability = Usability()
+
+    def with_config(self, config: Decide) -> Decision:
+        """Describe the decisions that other settings would make about the same samples."""
+        return Decision(self.dataset, self.parts, config, usability=self.usability)
 
     @cached_property
     def scores(self) -> str:
@@ -63,9 +75,8 @@ class Decided:
         Raises ConfigError for invalid rules.
         """
         self.config.check(self.columns(con))  # Stored rules are not trusted.
-        rejection_sqls = prepare_cuts(con, self.storage, self.parts, self.config, self.usable)
-        if self.held is not None:  # The decisions used the cut-offs of an earlier run.
-            restore_cuts(con, self.config, self.held)
+        rules = self.with_config(replace(self.config, balance=None))
+        rejection_sqls = prepare_cuts(con, self.storage, rules, self.held)
         arrivals = []
         passed = "error IS NULL"
         for number, (rule, rejection_sql) in enumerate(
@@ -141,13 +152,13 @@ def decided(
         if len(table.parts) != count:
             raise ConfigError(f"{table.table} is older than its samples: run `nextscale curate`")
 
-    usable = record.metadata.get("usable", "true")
-    decision = Decision(dataset, parts, current or config, stage, usable)
-    stale = decision.fingerprint != record.fingerprint
+    decision = Decision(dataset, parts, current or config, stage)
+    stale = decision.own_fingerprint != record.metadata.get(OWN_FINGERPRINT, record.fingerprint)
     cuts = record.metadata["cuts"]
     # "held" means that the run reused the cut-offs of an earlier run (`hold_cuts`).
-    reused_cuts = cuts if cuts["held"] else None
-    return Decided(storage, dataset, config, parts, stale, reused_cuts, usable)
+    reused_cuts = cuts["quantiles"] if cuts["held"] else None
+    usability = Usability(*record.metadata.get("usability", ()))
+    return Decided(storage, dataset, config, parts, stale, reused_cuts, usability)
 
 
 def rules(storage: Storage, dataset: str, stage: Stage = "decisions") -> tuple[Rule, ...]:

@@ -109,8 +109,8 @@ def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> st
     """Describe why a table is outdated, and how much of it a run will compute."""
     if record.fingerprint == table.fingerprint:
         # Only an option that is not in the fingerprint can have left work to do.
-        is_packs = Tables.PACKS.includes(table.table)
-        options = "`pack.mode` or `pack.outdated`" if is_packs else "`decide.hold_cuts`"
+        holds_cuts = record.metadata.get("cuts", {}).get("held")
+        options = "`decide.hold_cuts`" if holds_cuts else "`pack.mode` or `pack.outdated`"
         return f"{options} has changed"
     if not isinstance(table, PhaseSpec):
         return "its rows have changed"

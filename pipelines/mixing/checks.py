@@ -13,7 +13,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.checks.columns import check_scores
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
-from nextscale.pipelines.decisions.rules import Rule, check_rule
+from nextscale.pipelines.decisions.rules import check_rule
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.mixing.components import dataset_names, distinct_datasets
 from nextscale.pipelines.mixing.tables import check_names, dataset_of
@@ -51,8 +51,8 @@ def check_mixture(
                 path = recipe_path(component.recipe, folder)
                 recipe = load_component_recipe(mixture, component, path)
                 recipes[component.name] = recipe
-                if component.where is not None:
-                    check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
+                for rule in component.rules:
+                    check_rule(rule, check_scores(recipe))
                 if component.chat:
                     chat_recipe(recipe)  # This raises if the vocabulary has no chat tokens.
     with prefix_errors("later_recipes"):

@@ -7,16 +7,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record, save_record
-from nextscale.pipelines.decisions.decide import Decide, Decision
-from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT, Selection
 from nextscale.pipelines.engine.table import (
     is_up_to_date,
     load_existing,
-    load_input,
-    load_stored,
     materialize,
     stored,
 )
@@ -39,18 +37,16 @@ from nextscale.pipelines.run import (
     select_steps,
     update_recipe,
 )
-from nextscale.pipelines.stages.context import Run
-from nextscale.pipelines.stages.deduplicate import deduplicate
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     calibrate_tokenizer,
     needs_calibration,
 )
 from nextscale.pipelines.stages.extract_codes.token_tables import chat_phases
+from nextscale.pipelines.stages.filter_and_resample import is_complete
 from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction
 from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.stages.score.score import score
 from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
 from nextscale.pipelines.summary.subset import save_summary
 
@@ -87,7 +83,8 @@ def curate_datasets(
     documents: Documents = {}
     for recipe in datasets:
         is_selective = any(recipes[name].tokens_name == recipe.tokens_name for name in selective)
-        documents |= _tokenize(recipe, () if is_selective else None, yes=yes)
+        selections = _list_selections(mixture, recipes, recipe.dataset)
+        documents |= _tokenize(recipe, () if is_selective else None, selections, yes=yes)
         is_empty = not (has_kept_samples(recipe) if is_selective else count_documents(recipe))
         if is_empty or not is_selective:  # The others get their summary with their documents.
             log_kept_samples(recipe)
@@ -170,13 +167,39 @@ def _summarize(recipes: Iterable[Recipe], documents: Documents) -> None:
 
 
 def _tokenize(
-    recipe: Recipe, components: Sequence[PackComponent] | None, *, yes: bool
+    recipe: Recipe,
+    components: Sequence[PackComponent] | None,
+    selections: Sequence[Selection] = (),
+    *,
+    yes: bool,
 ) -> Documents:
     """Update a dataset up to its tokens, as far as the ``components`` need them, or else fully."""
     select = None if components is None else partial(select_needed, recipe, components=components)
     steps = select_steps(recipe, "tokenize")
-    tables = update_recipe(recipe, steps, yes=yes, select_documents=select)
+    tables = update_recipe(recipe, steps, yes=yes, selections=selections, select_documents=select)
     return {recipe.tokens_name: tables[Tables.DOCUMENTS.of(recipe.dataset)]}
+
+
+def _describe_selection(
+    mixture: Mixture, component: MixtureComponent, recipe: Recipe
+) -> Selection | None:
+    """Return what a component selects from its dataset, or None if it takes all kept samples."""
+    if not component.rules and recipe.decide.balance is None:
+        return None
+    name = f"{mixture.name}-{component.name}"
+    return Selection(name, recipe.level or 0, component.rules, recipe.image_sizes)
+
+
+def _list_selections(
+    mixture: Mixture, recipes: Mapping[str, Recipe], dataset: str
+) -> list[Selection]:
+    """Return the selections of all components with one dataset, whatever their level."""
+    selections = (
+        _describe_selection(mixture, component, recipes[component.name])
+        for component in mixture.components
+        if component.name in recipes and recipes[component.name].dataset == dataset
+    )
+    return list(filter(None, selections))
 
 
 def _selective_components(mixture: Mixture, recipes: Mapping[str, Recipe]) -> list[str]:
@@ -185,7 +208,8 @@ def _selective_components(mixture: Mixture, recipes: Mapping[str, Recipe]) -> li
     complete = {
         recipes[component.name].tokens_name
         for component in with_recipe
-        if component.where is None and mixture.num_tokens is None
+        if mixture.num_tokens is None
+        and not _describe_selection(mixture, component, recipes[component.name])
     }
     return [item.name for item in with_recipe if recipes[item.name].tokens_name not in complete]
 
@@ -332,34 +356,35 @@ def _prepare_component(
 ) -> PackComponent:
     """Return the stored tables from which a mixture component is packed.
 
-    The options ``chat`` and ``where`` need additional tables, which are written here. ``recipe`` is
-    None if the component names existing tokens instead of a recipe.
+    The option ``chat`` needs additional tables, which are written here. ``recipe`` is None if the
+    component names existing tokens instead of a recipe.
     """
     storage = mixture.storage
     if recipe is None:
         assert component.tokens is not None
         dataset = dataset_of(storage, component.tokens)
-        return load_component(storage, component, component.tokens, dataset)
+        loaded = load_component(storage, component, component.tokens, dataset)
+        return _with_own_selection(storage, loaded, component.tokens)
     loaded = load_component(storage, component, recipe.tokens_name, recipe.dataset)
     if component.chat:
         documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
         phases = chat_phases(recipe, documents, loaded.tables)
         tokens, *noise_variants = [materialize(storage, phase) for phase in phases]
         loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
-    if component.where is not None:
-        # Apply `where` as a rule to the samples and scores from which the dataset was decided.
-        decisions = loaded.decisions[0]  # Any further table has the decisions on captions.
-        samples = (
-            load_input(storage, decisions, Tables.SAMPLES.of(source.name))
-            for source in recipe.sources
-        )
-        loading = Run(recipe, load_stored)
-        scored = deduplicate(loading, score(loading, tuple(samples))).parts
-        rules = Decide(rules=(Rule(name="where", keep=component.where),))
-        name = f"{mixture.name}-{component.name}"
-        selection = Decision(name, scored, rules, "component_decisions")
-        loaded = replace(loaded, where=(materialize(storage, selection),))
+    selection = _describe_selection(mixture, component, recipe)
+    if selection is not None:
+        where = load_existing(storage, Tables.COMPONENT_DECISIONS.of(selection.name))
+        loaded = replace(loaded, where=(where,), is_complete=is_complete(recipe, selection))
     return loaded
+
+
+def _with_own_selection(storage: Storage, component: PackComponent, tokens: str) -> PackComponent:
+    """Give existing tokens the selection of their recipe's packs, if it is as new as they are."""
+    selection = load_record(storage, Tables.COMPONENT_DECISIONS.of(tokens))
+    fingerprints = [record.metadata.get(OWN_FINGERPRINT) for record in component.decisions[:1]]
+    if selection is None or fingerprints != [selection.metadata.get(OWN_FINGERPRINT, "")]:
+        return component
+    return replace(component, where=(selection,), is_complete=True)
 
 
 def restore_default_documents(

@@ -7,10 +7,17 @@ from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.decisions.decide import TOO_SMALL
 from nextscale.pipelines.stages.pack.spec import PackComponent, UsedDocuments
 from nextscale.pipelines.stages.pack.used_documents import used_ids_sql
 
 PACKED = "packed"
+_SELECTION_STEPS = (TOO_SMALL, "where", "top", "resampling")
+_SELECTION_STEP = f"""
+    CASE WHEN repeats > 0 THEN NULL WHEN starts_with(reason, 'balance:') THEN 'resampling'
+        WHEN reason = '{TOO_SMALL}' THEN reason WHEN starts_with(reason, 'top') THEN 'top'
+        ELSE 'where' END
+"""
 
 
 def count_removals(
@@ -48,8 +55,12 @@ def count_removals(
         ("error IS NOT NULL", "error.type"),
         (f"NOT ({component.row_filter})", "'tasks'"),
     ]
-    steps += [(has_sample(record, "repeats = 0"), "'rules'") for record in component.decisions]
-    steps += [(has_sample(record, "repeats = 0"), "'where'") for record in component.where]
+    steps += [(has_sample(record, "status <> 'kept'"), "'rules'") for record in component.decisions]
+    for record in component.where:
+        for name in _SELECTION_STEPS:
+            steps.append((has_sample(record, f"{_SELECTION_STEP} = '{name}'"), f"'{name}'"))
+    if not component.is_complete:  # Only other packs may need a kept sample.
+        steps += [(has_sample(record, "repeats = 0"), "'rules'") for record in component.decisions]
     for record in component.held_out:
         steps.append((has_sample(record, "role = 'related'"), "'related to held out'"))
     steps += [(has_sample(record, "true"), "'held out'") for record in component.held_out]
@@ -94,7 +105,7 @@ def count_removals(
 def _count_untokenized_sql(storage: Storage, component: PackComponent) -> str:
     """Return a query for the kept samples without tokens, by the step that has left them out."""
     kept = " INTERSECT ".join(
-        f"SELECT sample_id FROM {scan(storage, record)} WHERE repeats > 0"
+        f"SELECT sample_id FROM {scan(storage, record)} WHERE status = 'kept'"
         for record in component.decisions
     )
     tokenized = f"SELECT unnest(sample_ids) AS sample_id FROM {scan(storage, component.tokens)}"
@@ -103,8 +114,8 @@ def _count_untokenized_sql(storage: Storage, component: PackComponent) -> str:
         related = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'related'"
         step = f"if(sample_id IN ({related}), 'related to held out', {step})"
     for record in component.where:
-        rejected = f"SELECT sample_id FROM {scan(storage, record)} WHERE repeats = 0"
-        step = f"if(sample_id IN ({rejected}), 'where', {step})"
+        kept = f"FROM ({kept}) LEFT JOIN {scan(storage, record)} USING (sample_id)"
+        step = f"coalesce({_SELECTION_STEP}, {step})"
     return (
         f"SELECT {step} AS step, count(*) FROM ({kept}) ANTI JOIN ({tokenized}) USING (sample_id) "
         "GROUP BY step"

@@ -1,4 +1,4 @@
-"""Topic resampling of a Ray dataset, with the quotas of `decisions.balance`."""
+"""Topic resampling of a Ray dataset, with the quotas of `decisions.quota`."""
 
 import logging
 from collections.abc import Iterator, Mapping
@@ -12,13 +12,15 @@ import pyarrow.compute as pc
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import connect_in_memory
-from nextscale.operators.image.level_image import LevelImage
-from nextscale.pipelines.decisions.balance import (
-    UNUSABLE,
-    Balance,
-    absent_topics,
+from nextscale.operators.image.level_image import MAX_CROPPED
+from nextscale.pipelines.decisions.balance import Balance
+from nextscale.pipelines.decisions.quota import (
+    draw_sql,
+    level_sql,
     prepare_quota,
+    read_topic_rows,
     repeats_sql,
+    stratum_sql,
 )
 from nextscale.pipelines.ray_data.forms import (
     check_columns,
@@ -28,14 +30,20 @@ from nextscale.pipelines.ray_data.forms import (
     schema_of,
 )
 from nextscale.pipelines.ray_data.steps import worker_errors
-from nextscale.pipelines.stages.inputs import passes_gate
 
 if TYPE_CHECKING:
     from ray.data import Dataset
 
 logger = logging.getLogger(__name__)
 
-_TOPICS = pa.schema({"topic": pa.string(), "sample_id": pa.string()})
+# The columns that choose the rows within a topic, if the dataset has them.
+_OPTIONAL = {
+    "subtopic": pa.string(),
+    "sha256": pa.string(),
+    "width": pa.int32(),
+    "height": pa.int32(),
+}
+_STRATA = pa.schema({"stratum": pa.string(), "u": pa.float64(), "sample_id": pa.string()})
 
 
 def resample(
@@ -45,10 +53,11 @@ def resample(
     materialize: bool = True,
     **keys: Any,
 ) -> "Dataset":
-    """Drop rows of frequent topics, as a recipe does with the same ids (paper, 5.2 and 5.4).
+    """Drop rows of frequent topics, as a recipe does with the same images (paper, 5.2 and 5.4).
 
     This call runs the dataset, because it has to count the topics. Rows with an error, and rows
-    without a topic, all stay.
+    without a topic, all stay. Within a topic, rows are chosen by ``width`` and ``height``, by
+    ``subtopic``, and by a hash of ``sha256`` or else of ``sample_id``, as far as these exist.
 
     Args:
         dataset: A dataset with ``sample_id``, and with ``topic`` from the operator `topics`.
@@ -56,7 +65,7 @@ def resample(
         materialize: Whether to keep all rows in Ray's object store, so that they are computed only
             once. For large data, write the scored rows to Parquet, read them again, and pass False.
         keys: Keys of that section, such as ``share=0.9``. ``by`` must be the name of a column. With
-            ``level``, only the images that are large enough for this resolution are counted.
+            ``level``, the images that are too small for this resolution are dropped first.
 
     Raises:
         ConfigError: The settings are invalid or repeat rows, or a column is missing.
@@ -79,13 +88,13 @@ def resample(
     quota = _compute_quota(dataset, balance)
 
     def filter_and_resample(batch: pa.Table) -> pa.Table:
-        rows = _topics_of(batch, balance).append_column("row", pa.arange(0, len(batch)))
+        rows = _strata_of(batch, balance).append_column("row", pa.arange(0, len(batch)))
         with duckdb.connect(config={"threads": 1}) as con:
             con.register("rows", rows)
             con.register("quota", quota)
             kept = con.sql(
-                "SELECT row FROM rows LEFT JOIN quota USING (topic) "
-                f"WHERE {repeats_sql(balance)} > 0 ORDER BY row"
+                "SELECT row FROM rows LEFT JOIN quota USING (stratum) "
+                f"WHERE {repeats_sql('u')} > 0 ORDER BY row"
             ).to_arrow_table()
         return batch.take(kept["row"])
 
@@ -93,18 +102,15 @@ def resample(
 
 
 def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
-    """Return the table ``quota`` of `prepare_quota`, which has one row for each topic."""
+    """Return the table ``quota`` of `prepare_quota`, which has one row for each stratum."""
 
     def list_topics(batch: pa.Table) -> pa.Table:
-        rows = _topics_of(batch, balance)
-        if balance.level is None or not balance.depends_on_counts:
-            return rows
-        check_columns("resample", batch.schema, ["width", "height"])
-        prefixes = pc.if_else(passes_gate(LevelImage(balance.level).fits_sql, batch), "", UNUSABLE)
-        return rows.set_column(0, "topic", pc.binary_join_element_wise(prefixes, rows["topic"], ""))
+        return _strata_of(batch, balance)
 
     def scan(query: str, tables: Mapping[str, pa.Table]) -> Iterator[pa.Table]:
-        ranked = f"SELECT *, {balance.u} AS value FROM topics WHERE topic IS NOT NULL"
+        ranked = (
+            "SELECT stratum AS topic, u AS value, sample_id FROM topics WHERE topic IS NOT NULL"
+        )
 
         def sample_topics(batch: pa.Table) -> pa.Table:
             with connect_in_memory() as con:
@@ -112,7 +118,7 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
                     con.register(name, rows)
                 return con.sql(f"WITH ranked AS ({ranked}) {query}").to_arrow_table()
 
-        yield sample_topics(_TOPICS.empty_table())  # A dataset may have no batch at all.
+        yield sample_topics(_STRATA.empty_table())  # A dataset may have no batch at all.
         samples = topics.map_batches(sample_topics, batch_format="pyarrow", batch_size=None)
         yield from filter(len, samples.iter_batches(batch_size=None, batch_format="pyarrow"))
 
@@ -122,15 +128,32 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
     with connect_in_memory() as con:
         prepare_quota(con, scan, topics.count(), balance)
         quota = con.sql("FROM quota").to_arrow_table()
-        for topic in absent_topics(con, balance):
+        for topic in sorted({*balance.named_topics} - read_topic_rows(con).keys()):
             logger.warning(f"  warning: resample names the topic `{topic}`, which no row has")
         return quota
 
 
-def _topics_of(batch: pa.Table, balance: Balance) -> pa.Table:
-    """Return each row's topic and id. The topic is null for rows that cannot be resampled."""
-    check_columns("resample", schema_of(batch), ["sample_id", balance.by])
+def _strata_of(batch: pa.Table, balance: Balance) -> pa.Table:
+    """Return the `_STRATA` of a batch. The stratum is null for rows that cannot be resampled."""
+    sizes = ["width", "height"] if balance.level else []
+    check_columns("resample", schema_of(batch), ["sample_id", balance.by, *sizes])
     ids = batch["sample_id"].cast(pa.string())
     is_usable = pc.and_(errors_of(batch).is_null(), ids.is_valid())
-    topics = pc.if_else(is_usable, restore(batch[balance.by], pa.string()), None)
-    return pa.table([topics, ids], _TOPICS)
+    labels = restore(batch[balance.by])
+    if pa.types.is_nested(labels.type):
+        raise ConfigError(
+            f"resample: `{balance.by}` has lists of labels, but a row has one topic: add a column "
+            "with one label, such as the first"
+        )
+    columns = {"topic": pc.if_else(is_usable, labels.cast(pa.string()), None), "sample_id": ids}
+    for name, type_ in _OPTIONAL.items():
+        has_column = name in batch.column_names
+        columns[name] = restore(batch[name], type_) if has_column else pa.nulls(len(batch), type_)
+
+    stratum = stratum_sql(balance, "topic", level_sql(MAX_CROPPED))
+    with connect_in_memory() as con:
+        con.register("rows", pa.table(columns))
+        query = (
+            f"SELECT {stratum} AS stratum, {draw_sql(balance, 'sha256')} AS u, sample_id FROM rows"
+        )
+        return con.sql(query).to_arrow_table().cast(_STRATA)

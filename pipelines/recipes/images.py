@@ -23,6 +23,7 @@ from nextscale.operators.image.topics import Topics
 from nextscale.operators.image.transform import Transform
 from nextscale.operators.operator import Code, Operator
 from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_threshold
@@ -175,9 +176,9 @@ class ImageRecipe(Recipe):
         return [*blurring, *transforms]
 
     @property
-    def document_conditions(self) -> list[str]:
-        captions = [rule.expression for rule in self.caption_preferences]
-        return [*self._size_conditions(self.documents), *captions]
+    def usability(self) -> Usability:
+        has_caption = " AND ".join(rule.expression for rule in self.caption_preferences)
+        return Usability(has_caption or "true", self.documents.max_cropped if self.scores else None)
 
     @property
     def caption_preferences(self) -> tuple[Rule, ...]:

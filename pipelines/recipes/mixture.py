@@ -9,10 +9,10 @@ from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import TASKS, digest
-from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables
 from nextscale.packing.cost_model import TRAINED
+from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.recipes.built_in import built_in_recipes
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.load import build_recipe
@@ -43,6 +43,11 @@ class MixtureComponent:
     # SQL condition that selects samples, over the columns that the recipe's rules can use. With
     # null, all kept samples are included.
     where: str | None = None
+    # Fraction of the samples to include, ranked by `by`, among those that pass the recipe's rules
+    # and `where`, and reach the level. The recipe's resampling follows.
+    top: float | None = None
+    by: str | None = None  # SQL expression that ranks samples for `top`, the highest first.
+    within: str | None = None  # SQL expression, such as `topic`. `top` then applies to each group.
     # Whether prompts are formatted as user messages, with the loss only on the responses.
     chat: bool = False
     tasks: tuple[str, ...] = ()  # Document tasks to include, such as `t2i`. Empty means all tasks.
@@ -57,14 +62,27 @@ class MixtureComponent:
         check_range(self, ("max_epochs", "noise_variants"), 1)
         if (self.recipe is None) == (self.tokens is None):
             raise ConfigError(f"component {self.name} needs either `recipe` or `tokens`: set one")
-        for name in ("level", "where", "chat"):
+        for name in ("level", "where", "top", "chat"):
             if self.tokens and getattr(self, name):
                 raise ConfigError(f"`{name}` needs a `recipe`: name it instead of `tokens`")
+        if (self.top is None) != (self.by is None) or (self.within and self.top is None):
+            raise ConfigError(f"component {self.name} needs both `top` and `by`: set them")
+        _ = self.rules  # This checks the fraction.
         unknown_tasks = set(self.tasks) - set(TASKS)
         if unknown_tasks:
             raise ConfigError(
                 f"tasks contains `{min(unknown_tasks)}`: choose from {', '.join(TASKS)}"
             )
+
+    @property
+    def rules(self) -> tuple[Rule, ...]:
+        """The rules with which the component selects from its dataset."""
+        rules = []
+        if self.where is not None:
+            rules.append(Rule(name="where", keep=self.where))
+        if self.top is not None:
+            rules.append(Rule(name="top", top=self.top, by=self.by, within=self.within))
+        return tuple(rules)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,7 +191,4 @@ def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: P
     if component.level not in (None, recipe_level):
         changes["documents.level"] = component.level
         changes["tokenize.operator.level"] = component.level
-        balance = recipe.decide.balance
-        if balance and balance.level is None and recipe.level in PAPER.levels:
-            changes["decide.balance.level"] = recipe.level
     return build_recipe(config.read(path, changes))

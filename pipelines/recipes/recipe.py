@@ -41,7 +41,7 @@ from nextscale.operators.embeddings.stored_features import StoredFeatures
 from nextscale.operators.encoders import encoders_of, use_encoder, with_encoders
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
+from nextscale.operators.image.level_image import MAX_CROPPED
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
@@ -63,7 +63,7 @@ from nextscale.packing.cost_model import check_cost_model
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.decisions.columns import rule_columns, score_schema
-from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.decide import Decide, Usability
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_expression
 from nextscale.pipelines.engine.pool import Pool
@@ -752,17 +752,14 @@ class Recipe:
         return None
 
     @property
-    def document_conditions(self) -> list[str]:
-        """SQL conditions on the scores, without which a sample cannot become a document."""
-        return []
+    def usability(self) -> Usability:
+        """What the scores show about the documents that a sample can become."""
+        return Usability()
 
-    def _size_conditions(self, documents: LevelDocuments) -> list[str]:
-        """Return the `document_conditions` for samples that have one `width` and `height`."""
-        level = (self.decide.balance and self.decide.balance.level) or documents.level
-        # These are the paper's sizes, because mixtures with other tokenizers share the decisions.
-        if not self.scores or level not in PAPER.levels:
-            return []
-        return [LevelImage(level, max_cropped=documents.max_cropped).fits_sql]
+    @property
+    def has_selection(self) -> bool:
+        """Whether the recipe's packs resample for themselves (see `filter_and_resample`)."""
+        return self.pack is not None and self.decide.balance is not None
 
     @property
     def has_images(self) -> bool:

@@ -25,6 +25,7 @@ from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.video.motion import Motion
 from nextscale.operators.video.shots import Shots
 from nextscale.operators.vlm.transitions import Transitions
+from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
@@ -139,8 +140,8 @@ class VideoRecipe(Recipe):
         object.__setattr__(self, "transitions", replace(self.transitions, operator=operator))
 
     @property
-    def document_conditions(self) -> list[str]:
-        return self._size_conditions(self.documents)
+    def usability(self) -> Usability:
+        return Usability(max_cropped=self.documents.max_cropped if self.scores else None)
 
     @property
     def level(self) -> int:

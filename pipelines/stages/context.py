@@ -6,6 +6,7 @@ from typing import Generic, Literal, TypeVar, get_args
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.pipelines.decisions.decide import Selection
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import DryRun
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
@@ -34,6 +35,7 @@ class Run(Generic[R]):
     # Whether to raise `SourcesChangedError` if the `listings` are outdated after the documents.
     watches_sources: bool = False
     name: str = ""  # The recipe's file, for commands in error messages.
+    selections: Sequence[Selection] = ()  # What a mixture's components select from the dataset.
     # Narrows the phase of all documents to those that a mixture needs. None builds all of them.
     select_documents: Callable[[Phase], Phase] | None = None
 

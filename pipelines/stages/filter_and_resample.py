@@ -2,12 +2,18 @@
 
 `decisions.decide` applies the rules in DuckDB, and `decisions.balance` computes the quotas. Each
 sample gets a number of repeats, or the reason for its rejection.
+
+Packs can only use the samples that reach their level and pass a mixture's rules, so each set of
+packs has a *selection*, which is balanced over these samples. The dataset's decisions are balanced
+over all samples, for exports. They also keep whatever a selection needs.
 """
 
 from dataclasses import replace
 
-from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions.decide import Decide, Decision
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.pipelines.decisions.decide import Decide, Decision, Selection
+from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, Waivers, find_selections
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Curated, Run, Scored
 
@@ -15,17 +21,42 @@ from nextscale.pipelines.stages.context import Curated, Run, Scored
 def filter_and_resample(run: Run[Recipe], scored: Scored) -> Curated:
     """Decide which samples are kept, and how often each of them is used."""
     recipe = run.recipe
-    decision = Decision(recipe.dataset, scored.parts, recipe.decide, usable=_usable_sql(recipe))
-    decisions = run.update(decision)
-    return Curated(**vars(scored), decisions=decisions)
+    decision = Decision(recipe.dataset, scored.parts, recipe.decide, usability=recipe.usability)
+
+    for_packs = replace(decision, stage="component_decisions")
+    if recipe.has_selection:
+        own = Selection(recipe.tokens_name, recipe.level or 0, sizes=recipe.image_sizes)
+        run.update(replace(for_packs, selection=own, waivers=_waive_packed(recipe)))
+    for selection in run.selections:
+        if is_complete(recipe, selection):
+            run.update(replace(for_packs, selection=selection))
+        else:
+            conditions = Selection(selection.name, rules=selection.rules)
+            run.update(replace(for_packs, config=Decide(), selection=conditions))
+
+    balance_spec = recipe.decide.balance_spec
+    if balance_spec is not None:
+        selections = find_selections(recipe.storage, recipe.dataset, balance_spec)
+        decision = replace(decision, waivers=Waivers(selections))
+    return Curated(**vars(scored), decisions=run.update(decision))
 
 
-def _usable_sql(recipe: Recipe) -> str:
-    """Return SQL for the samples that count for resampling, because they can reach the packs."""
-    balance = recipe.decide.balance
-    if balance is None or not balance.depends_on_counts:
-        return "true"
-    return " AND ".join(recipe.document_conditions) or "true"
+def is_complete(recipe: Recipe, selection: Selection) -> bool:
+    """Return whether a selection ranks or counts samples, and so must apply the recipe's rules."""
+    return recipe.decide.balance is not None or any(rule.top for rule in selection.rules)
+
+
+def _waive_packed(recipe: Recipe) -> Waivers:
+    """Keep the samples of the recipe's packs, so that growth and takedowns do not outdate them.
+
+    New settings of resampling are the user's decision about the packs, like a stricter rule.
+    """
+    assert recipe.pack is not None
+    packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
+    is_appending = recipe.pack.mode == "append" and recipe.pack.outdated in ("stop", "keep")
+    if packs and is_appending and packs.metadata.get(BALANCE_SPEC) == recipe.decide.balance_spec:
+        return Waivers(packs=packs, pack_repeats=recipe.pack.repeats)
+    return Waivers()
 
 
 def filter_captions(

@@ -51,7 +51,8 @@ def describe_rule(rule: Rule) -> str:
     if rule.keep:
         return quote_sql(rule.keep)
     exemption = f", and all with {quote_sql(rule.unless)}" if rule.unless else ""
-    return f"the best {rule.top:.0%} by {quote_sql(rule.expression)}{exemption}"
+    groups = f" within each {quote_sql(rule.within)}" if rule.within else ""
+    return f"the best {rule.top:.0%} by {quote_sql(rule.expression)}{groups}{exemption}"
 
 
 def quote_sql(sql: str) -> str:

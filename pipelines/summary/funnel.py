@@ -215,11 +215,11 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
     """Count the samples of the 100 most frequent topics, before and after balancing."""
     record = records.load_record(decided.storage, Tables.DECISIONS.of(decided.dataset))
     assert record is not None
-    # `status = 'kept'` holds after balancing. `is_kept` also excludes samples that were lost later.
+    # `repeats > 0` holds after balancing. `is_kept` also excludes samples that were lost later.
     # Samples that only balancing has rejected have passed all rules, so they count as `passed`.
     counts = con.execute(
-        "SELECT topic, count(*) AS passed, count(*) FILTER (status = 'kept'), "
-        "count(*) FILTER (is_kept), sum(if(is_kept, repeats, 0))::BIGINT "
+        "SELECT topic, count(*) AS passed, count(*) FILTER (repeats > 0), "
+        "count(*) FILTER (is_kept AND repeats > 0), sum(if(is_kept, repeats, 0))::BIGINT "
         f"FROM (SELECT *, {is_kept(decided.storage, decided.dataset)} AS is_kept "
         f"FROM {scan(decided.storage, record)}) "
         "WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:')) "

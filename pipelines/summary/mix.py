@@ -16,12 +16,13 @@ TOPIC = "topic"
 TASK_BY_TOPIC = "task by topic"
 VALIDATION = "validation data"
 OTHER_TOPICS = "all other topics"
+NO_TOPIC = "(none)"
 MAX_WARNINGS = 3
 _LARGE_FRACTION = 0.2  # A difference is large if it exceeds this fraction of the asked share.
 _LARGE_POINTS = 0.02  # It must also exceed this share, except for the tiny share of validation.
 _MIN_SURPRISE = 8.0  # Chance causes a difference with a probability of less than exp(-8) = 0.03%.
 _FIXES = {
-    TOPIC: "see the later losses in `nextscale stats`, or after growth set pack.outdated=remove",
+    TOPIC: "see its rows and losses in `nextscale stats`, or after growth set pack.outdated=remove",
     "caption style": "see which checks fail in `nextscale report`",
     VALIDATION: "many samples share a split key, so change `hold_out` or `hold_out_by`",
 }

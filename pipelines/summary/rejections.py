@@ -1,7 +1,9 @@
 """The summary at the end of a run: how many samples were kept, and how to fix major losses."""
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
+from decimal import ROUND_DOWN, Context, Decimal
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -12,12 +14,14 @@ from nextscale.infra.sql.queries import scan, scan_without_media
 from nextscale.infra.sql.results import ERROR_REASON, input_tables
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.vlm.answer_watch import suggest_fix
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.thresholds import thresholds
+from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, find_selections
 from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.images import USELESS_CAPTION_RULE
@@ -136,6 +140,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     footage = sum_footage(recipe, subset)
     reasons = _footage_lines(footage, subset) if footage else _reason_lines(recipe, steps)
     lines[0] = "\n  ".join([lines[0], *reasons, *_balance_lines(recipe, subset)])
+    lines += islice(_skew_warnings(recipe), 1)
     lines += _not_packed_lines(recipe, steps)
     lines += _retry_lines(recipe, steps)
     lines += _answer_lines(recipe, subset)
@@ -301,6 +306,61 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
             f"resampling drops {num_dropped / num_passed:.1%} of the samples that pass the rules. "
             f"The largest topic has {before[topic] / sum(before.values()):.1%} before ({topic}), "
             f"and {new_share:.1%} after ({new_topic}){_estimated(subset)}"
+        )
+    for record in _load_selections(recipe):
+        uses = Counter(record.metadata["topic_uses"])
+        rows = Counter(record.metadata["topic_rows"])
+        if (
+            record.table == Tables.COMPONENT_DECISIONS.of(recipe.tokens_name)
+            and rows != before
+            and uses.total()
+        ):
+            yield (
+                f"the packs resample the {rows.total():,} samples that reach level {recipe.level}, "
+                f"and use {uses.total():,}. The largest topic has "
+                f"{max(uses.values()) / uses.total():.1%} of them"
+            )
+
+
+def _load_selections(recipe: Recipe) -> list[TableRecord]:
+    """Return a resampled dataset's decisions, and then the selections that are as new as they."""
+    decisions = load_existing(recipe.storage, Tables.DECISIONS.of(recipe.dataset))
+    if OWN_FINGERPRINT not in decisions.metadata:
+        return []
+    selections = find_selections(recipe.storage, recipe.dataset, decisions.metadata[BALANCE_SPEC])
+    return [
+        record
+        for record in (decisions, *selections)
+        if record.metadata[OWN_FINGERPRINT] == decisions.metadata[OWN_FINGERPRINT]
+        and "topic_uses" in record.metadata
+    ]
+
+
+def _skew_warnings(recipe: Recipe) -> Iterator[str]:
+    """Yield a warning for each output in which resampling leaves a topic with more than half."""
+    balance = recipe.decide.balance
+    if balance is None or balance.target:
+        return
+    for record in _load_selections(recipe):
+        uses = Counter(record.metadata["topic_uses"])
+        if 2 * max(uses.values(), default=0) <= uses.total():
+            continue
+        [(topic, num_uses)] = uses.most_common(1)
+        num_others = uses.total() - num_uses
+        is_dataset = Tables.DECISIONS.includes(record.table)
+        without_share = "" if balance.share is None else "decide.balance.share=null "
+        fix = f"set {without_share}decide.balance.cap={num_others}"
+        if is_dataset and not (balance.keep_rates or balance.temperature or balance.cap):
+            share = Decimal(2 * num_others) / sum(record.metadata["topic_rows"].values())
+            fix = f"set decide.balance.share={Context(2, ROUND_DOWN).plus(share):f}"
+        fix = (
+            f"to reduce it to half, {fix}"
+            if num_others
+            else "set decide.balance.by to finer topics"
+        )
+        yield (
+            f"warning: after resampling, the topic {topic} still has {num_uses / uses.total():.1%} "
+            f"of {parse_table(record.table).name}: {fix}"
         )
 
 

@@ -106,7 +106,7 @@ class Subset:
         # Rules that keep the best fraction would compute other cut-offs on the subset. `held` fixes
         # them at the values of the whole dataset.
         cuts = load_existing(storage, Tables.DECISIONS.of(decided.dataset)).metadata["cuts"]
-        return replace(restricted, stale=decided.stale, held=cuts)
+        return replace(restricted, stale=decided.stale, held=cuts["quantiles"])
 
 
 @contextmanager

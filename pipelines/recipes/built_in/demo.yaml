@@ -28,7 +28,7 @@ decide:
     - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: crop, keep: "NOT cropped_duplicate"}
     - {name: aesthetic, keep: "aesthetic > 4.5"}
-  balance: {cap: 3}          # Keeps at most 3 images per topic.
+  balance: {}                # Caps the large topics, by as much as the source is skewed.
 
 captions:                    # The model only rewrites the captions that do not fit their image.
   keep_given_if: caption_similarity > 0.1

@@ -10,7 +10,7 @@
 #   edit            2M x 19,313 =     38.6G  26.05%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
 #   together                         148.2G          (the paper says 0.2T)
 #
-# Each `where` selects from the tokens of pre-training. The paper does not state its thresholds:
+# `top` and `where` select from the data of pre-training. The paper does not state its thresholds:
 # choose them with `nextscale report photos`. Add its synthetic images as another component.
 
 kind: mixture
@@ -20,7 +20,13 @@ tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See trai
 
 components:
   - {name: text, recipe: texts.yaml, share: 0.1490}
-  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.5904, where: aesthetic > 5.3}
+  - name: t2i
+    recipe: photos.yaml
+    level: 1024
+    share: 0.5904
+    top: 0.25                # Takes this fraction of each topic, which is then resampled.
+    by: aesthetic
+    within: topic
   - name: edit
     recipe: edits.yaml
     level: 1024

@@ -12,7 +12,7 @@
 #   together                         172.6G          (the paper says 0.2T)
 #
 # The paper does not state how its edits are divided: a fifth of their tokens are subjects here.
-# It does not state its thresholds either: choose them with `nextscale report photos`.
+# It does not state its thresholds either. As Qwen-Image does, we take the best images of each topic.
 
 kind: mixture
 name: pretrain-1024
@@ -21,7 +21,13 @@ tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See trai
 
 components:
   - {name: text, recipe: texts.yaml, share: 0.1280}
-  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.5636, where: aesthetic > 5.0}
+  - name: t2i
+    recipe: photos.yaml
+    level: 1024
+    share: 0.5636
+    top: 0.5                 # Takes this fraction of each topic, which is then resampled.
+    by: aesthetic
+    within: topic
   - {name: edit, recipe: edits.yaml, level: 1024, share: 0.1791}
   - {name: edit-subjects, recipe: subjects.yaml, level: 1024, share: 0.0448}
   - {name: interleaved-clips, recipe: clips.yaml, level: 1024, share: 0.0845}

@@ -10,8 +10,8 @@
 #   edit          0.1M x 19,313 =      1.9G  13.79%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
 #   together                          14.0G          (the paper says 0.02T)
 #
-# With `chat`, images and edits are dialogues in which only the response has loss (3.2.4). Each `where`
-# selects the best of continued training. The thresholds are our choice.
+# With `chat`, images and edits are dialogues in which only the response has loss (3.2.4). `top` and
+# `where` select the best of continued training. The thresholds are our choice.
 
 kind: mixture
 name: sft
@@ -20,7 +20,14 @@ tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See trai
 
 components:
   - {name: text, recipe: chats.yaml, share: 0.1678}
-  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.6944, where: aesthetic > 5.6, chat: true}
+  - name: t2i
+    recipe: photos.yaml
+    level: 1024
+    share: 0.6944
+    top: 0.1                 # Takes this fraction of each topic, which is then resampled.
+    by: aesthetic
+    within: topic
+    chat: true
   - name: edit
     recipe: edits.yaml
     level: 1024

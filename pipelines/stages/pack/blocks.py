@@ -53,7 +53,7 @@ def split_blocks(component: PackComponent) -> list[Block]:
         for number, part in enumerate(tokens.parts)
     )
     decision_parts = {}
-    for record in component.all_decisions:
+    for record in (*component.decisions, *component.where):
         decision_parts[record.table] = {part.origin: part for part in record.parts}
 
     def decisions_of(record: TableRecord, origin: str) -> TableRecord:

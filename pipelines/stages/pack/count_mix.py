@@ -1,30 +1,38 @@
 """Count what a set of packs contains, and compare it with the settings (see `summary.mix`).
 
-Each folder of packs is counted once, from a sample of its plan and the `document_facts` in its list
-of versions. An update therefore only reads the new folder, and those that have lost documents.
+Each folder of packs is counted from a sample of its plan, the `document_facts` in its list of
+versions, and today's topics. An update only reads the new folder, and those whose documents have
+been removed or have new decisions.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Any, NamedTuple
 
+import duckdb
 import pyarrow as pa
 
 from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.schema import digest
 from nextscale.infra.sql import databases
-from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql.queries import literal, scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIX, MIX_COUNTS, Tables
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord, load_operators, load_record, run_of
 from nextscale.packing.choices import choice_of
 from nextscale.packing.slices import EDITS
+from nextscale.pipelines.decisions.balance import Balance, target_shares
+from nextscale.pipelines.engine.table import build_described
+from nextscale.pipelines.stages.pack.blocks import name_block
 from nextscale.pipelines.stages.pack.dataset_card import write_table_card
 from nextscale.pipelines.stages.pack.document_facts import load_upstream
-from nextscale.pipelines.stages.pack.packed_versions import VERSIONS
+from nextscale.pipelines.stages.pack.packed_versions import VERSIONS, block_name_of
 from nextscale.pipelines.stages.pack.spec import HAS_FACTS, PackComponent, PackPhase
 from nextscale.pipelines.summary.card_facts import CATEGORIES
 from nextscale.pipelines.summary.mix import (
+    NO_TOPIC,
     OTHER_TOPICS,
     TASK_BY_TOPIC,
     TOPIC,
@@ -35,11 +43,13 @@ from nextscale.pipelines.summary.mix import (
 
 MAX_SAMPLED_ROWS = 50_000  # Of each folder. A share of 10% then has a standard error of 0.13%.
 MAX_TOPICS = 20
+FOLDERS_PER_PASS = 20  # One pass over the decisions finds the topics for this many folders.
 _MEMORY_LIMIT = "512MB"
 
 # A run that was interrupted before an upgrade may have left files without the facts.
 _SAMPLE = """
-    SELECT component, doc_id, task, topic, styles, num_codes, num_sampled, plan.repeat,
+    SELECT component, doc_id, sample_ids[1] AS sample_id, task, styles, num_codes, num_sampled,
+        plan.repeat,
         task IN {prompted_tasks} AND (first_segment > 0 OR num_segments > 1) AS has_prompt,
         first_segment > 0 OR without_text AS is_dropped
     FROM (FROM {plan} WHERE row % {step} = 0 AND pack IS NOT NULL AND piece = 0) AS plan
@@ -47,7 +57,7 @@ _SAMPLE = """
         SELECT *, parse_filename(filename).split_part('-', 1)::INT AS component FROM (
             SELECT *, filename FROM {versions}
             UNION ALL BY NAME
-            SELECT '' AS task, '' AS topic, NULL AS styles, 0 AS num_codes, 0 AS num_sampled
+            SELECT '' AS task, NULL AS styles, 0 AS num_codes, 0 AS num_sampled
             WHERE false
         )
     ) AS facts USING (component, doc_id)
@@ -83,11 +93,11 @@ def write_mix(storage: Storage, packs: PackPhase, validation: PackPhase | None =
     record = load_record(storage, packs.table)
     if record is None or not record.metadata.get(HAS_FACTS):
         return
-    counts = _count_table(storage, record)
+    counts = _count_table(storage, record, packs.components)
     held_out: Mapping[str, int] = {}
     validation_record = validation and load_record(storage, validation.table)
     if validation and validation_record:
-        by_number = _count_table(storage, validation_record).num_documents
+        by_number = _count_table(storage, validation_record, validation.components).num_documents
         held_out = {item.name: by_number[n] for n, item in enumerate(validation.components)}
 
     is_mixture = len(packs.components) > 1
@@ -109,53 +119,107 @@ def write_mix(storage: Storage, packs: PackPhase, validation: PackPhase | None =
         write_table_card(storage, record)
 
 
-def _count_table(storage: Storage, record: TableRecord) -> _Counts:
-    """Add up the counts of all folders of a table."""
+def _count_table(
+    storage: Storage, record: TableRecord, components: Sequence[PackComponent]
+) -> _Counts:
+    """Add up the counts of all folders of a table. They are stored until they are outdated."""
+    decisions = [
+        component.decisions[0] if component.decisions else None for component in components
+    ]
+    versions = [_version_by_block(table) for table in decisions]
+
+    def hash_topics(blocks: Iterable[Sequence[Any]]) -> str:
+        """Hash the decisions of (component, block) pairs. A compaction gives parts new names."""
+        return digest(
+            *(versions[number].get(name, versions[number][""]) for number, name in blocks)
+        )
+
+    folders = [f"{record.table}/{part.file.partition('/')[0]}" for part in record.parts]
+    stored = {}
+    for folder in folders:
+        with suppress(FileNotFoundError):
+            counts = storage.read_json(f"{folder}/{MIX_COUNTS}")
+            if counts.get("topics") == hash_topics(counts.get("blocks", ())):
+                stored[folder] = counts
+
+    outdated = [folder for folder in folders if folder not in stored]
+    for start in range(0, len(outdated), FOLDERS_PER_PASS):
+        for folder, counts in _read_folders(
+            storage, outdated[start : start + FOLDERS_PER_PASS], decisions
+        ):
+            stored[folder] = counts | {"topics": hash_topics(counts["blocks"])}
+            storage.write_json(f"{folder}/{MIX_COUNTS}", stored[folder])
+
     sums: dict[tuple[object, ...], list[int]] = {}
     num_documents: Counter[int] = Counter()
-    for part in record.parts:
-        counts = _count_folder(storage, f"{record.table}/{part.file.partition('/')[0]}")
-        num_documents += counts.num_documents
-        for cell in counts.cells:
+    for folder in folders:
+        num_documents += Counter(dict(stored[folder]["documents"]))
+        for cell in map(_Cell._make, stored[folder]["cells"]):
             earlier = sums.get(cell[:4], [0] * len(cell[4:]))
             sums[cell[:4]] = [old + new for old, new in zip(earlier, cell[4:], strict=True)]
     return _Counts([_Cell._make((*key, *values)) for key, values in sums.items()], num_documents)
 
 
-def _count_folder(storage: Storage, folder: str) -> _Counts:
-    """Return the counts of a folder of packs, which are stored until it loses documents."""
-    path = f"{folder}/{MIX_COUNTS}"
-    if not storage.exists(path):
-        storage.write_json(path, _read_folder(storage, folder))
-    stored = storage.read_json(path)
-    return _Counts(list(map(_Cell._make, stored["cells"])), Counter(dict(stored["documents"])))
+def _version_by_block(decisions: TableRecord | None) -> dict[str, str]:
+    """Return the version of each block's decisions, and that of the whole table for ""."""
+    if decisions is None:
+        return {"": ""}
+    versions = {name_block(part.origin): part.version for part in decisions.parts}
+    return versions | {"": decisions.version}
 
 
-def _read_folder(storage: Storage, folder: str) -> dict[str, list[tuple[object, ...]]]:
-    """Count a folder of packs, and return the `_Cell` rows and (component, documents) pairs."""
+def _read_folders(
+    storage: Storage, folders: Sequence[str], decisions: Sequence[TableRecord | None]
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each folder of packs with its `_Cell` rows, its numbers of documents and its blocks.
+
+    ``decisions`` has the table with the topics of each component.
+    """
+    topics = ["SELECT 0 AS component, '' AS sample_id, '' AS topic WHERE false"]
+    for number, record in enumerate(decisions):
+        if record and record.parts:
+            topics.append(f"SELECT {number}, sample_id, topic FROM {scan(storage, record)}")
+
+    with databases.borrow(storage, _MEMORY_LIMIT) as con:
+        samples, counts = zip(
+            *(_sample_folder(con, storage, folder) for folder in folders), strict=True
+        )
+        con.register("sampled", pa.concat_tables(samples, promote_options="permissive"))
+        cells = con.execute(f"""
+            WITH topics AS (
+                FROM ({" UNION ALL ".join(topics)}) SEMI JOIN sampled USING (component, sample_id)
+            )
+            SELECT folder, component, task, topic, style, count(DISTINCT doc_id), sum(step),
+                sum(step * has_prompt::INT), sum(step * (has_prompt AND is_dropped)::INT),
+                sum(step * num_codes), sum(step * num_sampled)
+            FROM sampled LEFT JOIN topics USING (component, sample_id) GROUP BY ALL ORDER BY ALL
+        """).fetchall()
+    for folder, folder_counts in zip(folders, counts, strict=True):
+        yield folder, folder_counts | {"cells": [row[1:] for row in cells if row[0] == folder]}
+
+
+def _sample_folder(
+    con: duckdb.DuckDBPyConnection, storage: Storage, folder: str
+) -> tuple[pa.Table, dict[str, Any]]:
+    """Return a sample of a folder's packed repeats, and its blocks and numbers of documents."""
     plan = scan_files(storage, own_parquet_files(storage, f"{folder}/plan"))
     files = own_parquet_files(storage, f"{folder}/{VERSIONS}")
     versions = scan_files(storage, files, by_name=True)
-    with databases.borrow(storage, _MEMORY_LIMIT) as con:
-        documents = con.execute(f"""
-            SELECT parse_filename(filename).split_part('-', 1)::INT, count(*) FROM {versions}
-            WHERE repeat = 0 GROUP BY 1 ORDER BY 1
-        """).fetchall()
-        # The rows of a plan are in random order, so every n-th row is a random sample.
-        [(num_rows,)] = con.execute(f"SELECT count(*) FROM {plan}").fetchall()
-        step = max(1, ceil_div(num_rows, MAX_SAMPLED_ROWS))
-        query = _SAMPLE.format(
-            plan=plan, versions=versions, step=step, prompted_tasks=("t2i", *EDITS)
-        )
-        sample = con.sql(query).to_arrow_table()
-        con.register("sampled", sample.append_column("style", _choose_styles(sample)))
-        cells = con.execute(f"""
-            SELECT component, task, topic, style, count(DISTINCT doc_id), {step} * count(*),
-                {step} * count_if(has_prompt), {step} * count_if(has_prompt AND is_dropped),
-                {step} * sum(num_codes), {step} * sum(num_sampled)
-            FROM sampled GROUP BY ALL ORDER BY ALL
-        """).fetchall()
-    return {"cells": cells, "documents": documents}
+    documents = con.execute(f"""
+        SELECT parse_filename(filename).split_part('-', 1)::INT, count(*) FROM {versions}
+        WHERE repeat = 0 GROUP BY 1 ORDER BY 1
+    """).fetchall()
+    names = (file.rpartition("/")[2] for file in files)
+    blocks = [(int(name.partition("-")[0]), block_name_of(name)) for name in names]
+
+    # The rows of a plan are in random order, so every n-th row is a random sample.
+    [(num_rows,)] = con.execute(f"SELECT count(*) FROM {plan}").fetchall()
+    step = max(1, ceil_div(num_rows, MAX_SAMPLED_ROWS))
+    query = _SAMPLE.format(plan=plan, versions=versions, step=step, prompted_tasks=("t2i", *EDITS))
+    query = f"SELECT *, {step}::BIGINT AS step, {literal(folder)} AS folder FROM ({query})"
+    sample = con.sql(query).to_arrow_table()
+    sample = sample.append_column("style", _choose_styles(sample)).drop_columns("styles")
+    return sample, {"documents": documents, "blocks": blocks}
 
 
 def _choose_styles(sample: pa.Table) -> pa.Array:
@@ -229,13 +293,20 @@ def _topic_shares(
     if not component.decisions:
         return
     decisions = component.decisions[0]
-    # A mixture's `where` changes the topics on purpose.
-    asked = {} if component.where else decisions.metadata.get("topic_uses", {})
-    shares = _divide(TOPIC, ((cell.topic, cell) for cell in cells), asked)
-    shares.sort(key=lambda share: -max(share.packed, share.asked or 0))
+    asked = _asked_topics(storage, component, cells)
+    shares = _divide(TOPIC, ((_name_topic(cell), cell) for cell in cells), dict.fromkeys(asked, 0))
+    if [share.name for share in shares] == [NO_TOPIC]:
+        return
+    shares = [
+        share._replace(asked=asked.get(share.name, 0.0))
+        if asked and share.name != NO_TOPIC
+        else share
+        for share in shares
+    ]
+    shares.sort(key=lambda share: (share.name != NO_TOPIC, -max(share.packed, share.asked or 0)))
     largest = shares[:MAX_TOPICS]
     is_public = _has_public_topics(storage, decisions)
-    yield from (share._replace(is_public=is_public) for share in largest)
+    yield from (share._replace(is_public=is_public or share.name == NO_TOPIC) for share in largest)
 
     others = shares[MAX_TOPICS:]
     if others:
@@ -249,6 +320,31 @@ def _topic_shares(
         by_task = ((cell.task, cell) for cell in cells if cell.topic == topic.name)
         for share in _divide(TASK_BY_TOPIC, by_task, asked_tasks):
             yield share._replace(topic=topic.name)
+
+
+def _name_topic(cell: _Cell) -> str:
+    return NO_TOPIC if cell.topic is None else cell.topic
+
+
+def _asked_topics(
+    storage: Storage, component: PackComponent, cells: Sequence[_Cell]
+) -> dict[str, float]:
+    """Return the fraction of a component that its recipe asks of each topic, or else {}."""
+    resampled = component.all_decisions[0]
+    run = run_of(storage, resampled)
+    settings = run and run["config"]["decide"]["balance"]
+    uses = resampled.metadata.get("topic_uses")
+    if not settings or uses is None:
+        return {}
+    balance = build_described(Balance, settings)
+    if balance.target:
+        return target_shares(balance, resampled.metadata["topic_rows"])
+
+    # The other methods leave the documents without a topic as they are.
+    num_uses = sum(cell.num_uses for cell in cells)
+    with_topic = sum(cell.num_uses for cell in cells if cell.topic is not None) / max(num_uses, 1)
+    total = max(sum(uses.values()), 1)
+    return {topic: with_topic * count / total for topic, count in uses.items()}
 
 
 def _has_public_topics(storage: Storage, decisions: TableRecord) -> bool:

@@ -14,7 +14,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_operators, load_record
 from nextscale.pipelines.decisions import snapshot
-from nextscale.pipelines.stages.pack.blocks import Block, read_columns
+from nextscale.pipelines.stages.pack.blocks import Block
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.recaption.choices import usable_variants, variant_conditions
 
@@ -59,8 +59,8 @@ def find_styled_captions(storage: Storage, component: PackComponent) -> StyledCa
 def read_facts(storage: Storage, block: Block, captions: StyledCaptions | None) -> pa.Table:
     """Return a row for each document of a block.
 
-    The columns are ``task``, the ``topic`` of its first sample, the ``styles`` of its captions with
-    their weights, and the ``num_codes`` and ``num_sampled`` codes of its target images.
+    The columns are ``task``, the ``styles`` of its captions with their weights, and the
+    ``num_codes`` and ``num_sampled`` codes of its target images.
     """
     rows = block.read(storage, ["task", "sample_ids", *_SEGMENT_COLUMNS])
     first_ids = pc.list_element(
@@ -70,11 +70,6 @@ def read_facts(storage: Storage, block: Block, captions: StyledCaptions | None) 
     def look_up(table: pa.Table, column: str) -> pa.ChunkedArray:
         return table[column].take(pc.index_in(first_ids, table["sample_id"].combine_chunks()))
 
-    topics = pa.nulls(len(rows), pa.string())
-    decisions = block.component.decisions
-    if decisions and decisions[0].parts:
-        topics = look_up(read_columns(storage, decisions[0], ["sample_id", "topic"]), "topic")
-
     styles = pa.nulls(len(rows), _STYLES)
     if captions is not None:
         stored = storage.read_table(captions.paths[block.name], ["sample_id", "style", "variants"])
@@ -83,7 +78,7 @@ def read_facts(storage: Storage, block: Block, captions: StyledCaptions | None) 
         values = [several.get(id_) or [{"style": style, "weight": 1.0}] for id_, style in pairs]
         styles = pa.array(values, _STYLES)
 
-    facts = {"task": rows["task"], "topic": topics, "styles": styles}
+    facts = {"task": rows["task"], "styles": styles}
     return pa.table(facts | _count_codes(rows["segments"].combine_chunks()))
 
 

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import TableRecord, hide_table
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.table import is_up_to_date, stored
@@ -32,9 +33,10 @@ def pack(run: Run[Recipe], documents: Documents, tokens: Sequence[TableRecord]) 
     """
     if "pack" not in run.steps or not tokens:
         return
-    if not run.are_current(*tokens, *documents.decisions, *documents.held_out):
-        return
     recipe = run.recipe
+    selection = load_selection(recipe)
+    if not run.are_current(*tokens, *documents.decisions, *selection, *documents.held_out):
+        return
     packs = pack_table(recipe, documents, *tokens)
     run.update(packs)
     validation = validation_packs(recipe.validation_name, packs)
@@ -71,7 +73,14 @@ def pack_table(
 
     name = recipe.tokens_name
     component = PackComponent(
-        name, tokens, noise_variants, documents.decisions, pack.repeats, held_out=documents.held_out
+        name,
+        tokens,
+        noise_variants,
+        documents.decisions,
+        pack.repeats,
+        held_out=documents.held_out,
+        where=load_selection(recipe),
+        is_complete=recipe.has_selection,
     )
     return PackTable(
         name,
@@ -83,6 +92,13 @@ def pack_table(
         append=pack.mode == "append",
         outdated=pack.outdated,
     )
+
+
+def load_selection(recipe: Recipe) -> tuple[TableRecord, ...]:
+    """Return the selection of a recipe's packs, or nothing if it has none or has not run yet."""
+    table = Tables.COMPONENT_DECISIONS.of(recipe.tokens_name)
+    record = load_record(recipe.storage, table) if recipe.has_selection else None
+    return (record,) if record else ()
 
 
 def _trained_shape(recipe: Recipe, tokens: TableRecord) -> ModelShape:

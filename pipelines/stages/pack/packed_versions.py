@@ -15,7 +15,6 @@ block without differences is *complete*, and is not read again until it changes.
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
 
 import duckdb
 import numpy as np
@@ -24,8 +23,9 @@ from numpy.typing import NDArray
 
 from nextscale.infra.schema import digest
 from nextscale.infra.sql import databases
-from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import PACKED_VERSIONS
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.row_inputs import row_versions
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -38,7 +38,7 @@ from nextscale.pipelines.stages.pack.document_facts import (
 from nextscale.pipelines.stages.pack.selection import read_repeats
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
-VERSIONS = "versions"
+VERSIONS = PACKED_VERSIONS
 """The subfolder of the packs that has a file ``<component>-<block>.parquet`` for each block.
 
 The files have the columns of `SCHEMA`, sample_ids and the `document_facts`, and are sorted by
@@ -83,59 +83,21 @@ def block_name_of(path: str) -> str:
     return name.partition("-")[2]
 
 
-class Outdated(NamedTuple):
-    """The packed documents that a fresh run would not pack in the same way."""
-
-    first_repeats: dict[str, int]  # The first outdated repeat, by doc_id.
-    num_displaced: int = 0  # The documents that only resampling has dropped, if they are left out.
-
-
-def find_outdated(
-    storage: Storage, packs: TableRecord, component: PackComponent, *, keeps_displaced: bool = False
-) -> Outdated:
-    """Find the outdated packed documents. With ``keeps_displaced``, the displaced are only counted.
+def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> dict[str, int]:
+    """Return the first outdated repeat of each packed document that has one, by its doc_id.
 
     A repeat is outdated if its document was removed or changed, if the decisions ask for fewer
-    repeats, or if a new duplicate of one of its samples is held out. It is *displaced* if its
-    samples still pass all rules, and only resampling now prefers others.
+    repeats, or if a new duplicate of one of its samples is held out.
     """
     with _compare(storage, packs, component) as con:
         # `only_packed` has the packed repeats that their block of tokens no longer has. The anti
         # join drops the repeats that have only moved to another block.
-        con.execute("""
-            CREATE TEMP TABLE outdated AS
-            SELECT doc_id, min(repeat) AS first_repeat, bool_or(version IS NULL) AS is_being_removed
+        rows = con.sql("""
+            SELECT doc_id, min(repeat)
             FROM only_packed ANTI JOIN only_tokens USING (doc_id, repeat, version)
             GROUP BY doc_id
         """)
-        num_displaced = 0
-        if keeps_displaced and con.sql("FROM outdated LIMIT 1").fetchall():
-            is_displaced = _is_displaced_sql(storage, packs, component)
-            [(num_displaced,)] = con.execute(
-                f"DELETE FROM outdated WHERE {is_displaced}"
-            ).fetchall()
-        rows = con.sql("SELECT doc_id, first_repeat FROM outdated").fetchall()
-        return Outdated(dict(rows), num_displaced)
-
-
-def _is_displaced_sql(storage: Storage, packs: TableRecord, component: PackComponent) -> str:
-    """Return the condition for the rows of the table ``outdated`` that are displaced."""
-    files = [path for sizes in list_version_files(storage, packs).values() for path in sizes]
-    samples = f"""
-        SELECT doc_id, unnest(sample_ids) AS sample_id
-        FROM {scan_files(storage, files, by_name=True)} SEMI JOIN outdated USING (doc_id)
-    """
-    decisions = f"FROM {scan(storage, component.decisions[0])} AS decisions"
-    for record in component.held_out:
-        decisions += f" ANTI JOIN (FROM {scan(storage, record)}) USING (sample_id)"
-    # Rules come before resampling, so a sample with such a reason has passed them.
-    dropped = f"""
-        SELECT doc_id FROM ({samples}) LEFT JOIN ({decisions}) USING (sample_id) GROUP BY doc_id
-        HAVING bool_or(starts_with(reason, 'balance:'))
-            AND bool_and(coalesce(status = 'kept' OR starts_with(reason, 'balance:'), false))
-    """
-    # If the first repeat is up to date, the document only has too many repeats.
-    return f"NOT is_being_removed AND (first_repeat > 0 OR doc_id IN ({dropped}))"
+        return dict(rows.fetchall())
 
 
 def find_new(

@@ -132,7 +132,8 @@ def _list_rules(configs: Mapping[str, Row]) -> Iterator[Row]:
     """Yield the rules of datasets, captions and mixture components, given each table's settings."""
     for table, config in configs.items():
         dataset = parse_table(table).name
-        decide = config.get("decide", {})
+        # A selection's other rules are those of its dataset.
+        decide = config.get("selection") or config.get("decide", {})
         for rule in decide.get("rules", ()):
             keeps = describe_rule(build_described(Rule, rule))
             yield {"dataset": dataset, "rule": rule["name"], "keeps": keeps}

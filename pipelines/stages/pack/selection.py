@@ -23,6 +23,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.measures import COUNT_COLUMNS, count_rows
 from nextscale.packing.strategies import CostRange, Packing, budget_range
+from nextscale.pipelines.decisions.decide import HAS_WHERE
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.stages.pack.blocks import (
     Block,
@@ -150,6 +151,8 @@ def count_repeats(
         index = pc.index_in(samples, decisions["sample_id"].combine_chunks())
         sample_repeats *= decisions["repeats"].take(index).fill_null(1).to_numpy()
         is_decided |= index.is_valid().to_numpy()
+    if component.is_validation:
+        sample_repeats = np.minimum(sample_repeats, 1)
 
     repeats = min_over_samples(sample_ids, sample_repeats * is_decided)
     repeats *= is_in_split(storage, component, sample_ids)
@@ -222,9 +225,10 @@ def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool
         counts=add_counts(block.counts for block in blocks),
     )
 
+    has_where = any(record.metadata.get(HAS_WHERE, True) for record in component.where)
     # With a prefix, the documents that `where` rejects are not even tokenized.
     has_other_cause = component.tasks or component.tokens.num_failed
-    if not totals.num_documents and (has_other_cause or not (component.prefix and component.where)):
+    if not totals.num_documents and (has_other_cause or not (component.prefix and has_where)):
         tasks = f" of task {' or '.join(component.tasks)}" if component.tasks else ""
         raise ConfigError(
             f"{component.tokens.table} has no documents{tasks} to pack: run `nextscale stats`"
@@ -236,7 +240,7 @@ def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool
             f"component {component.name}: no selected document remains after `exclude`: add "
             "documents, or remove the component"
         )
-    if not totals.num_repeats and component.where:
+    if not totals.num_repeats and has_where:
         raise ConfigError(f"component {component.name}: `where` leaves no document: relax it")
     if not totals.num_repeats and component.held_out:
         raise ConfigError(

@@ -25,6 +25,8 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 HAS_FACTS = "has_facts"
 """The metadata key of packs whose folders all list their `document_facts`. Others have no mix."""
+SELECTION = "selection"
+"""The key in a component's `spec` for its `where`, if that `is_complete`."""
 
 
 class Subset(NamedTuple):
@@ -70,8 +72,11 @@ class PackComponent:
     held_out: tuple[TableRecord, ...] = ()  # Tables with the samples to keep out of training.
     is_validation: bool = False  # Whether to pack only the validation samples in `held_out`.
     subset: Subset | None = None  # A random subset to pack, or None for all documents.
-    # Decisions from the mixture's `where`. Unlike `decisions`, they also apply to validation.
+    # The selection of these packs, if they have one. Unlike `decisions`, it applies to validation.
     where: tuple[TableRecord, ...] = ()
+    # Whether the selection has applied the dataset's rules and resampling, and so replaces the
+    # first of the `decisions`.
+    is_complete: bool = False
     # The dataset's duplicates, or None if the mixture excludes nothing.
     duplicates: tuple[TableRecord, ...] | None = None
     # If it is set, the tokens may lack the documents that the component does not select.
@@ -112,6 +117,8 @@ class PackComponent:
     @property
     def all_decisions(self) -> tuple[TableRecord, ...]:
         """All tables that determine how often a sample is used: the recipe's and the mixture's."""
+        if self.is_complete:
+            return (*self.where, *self.decisions[1:])
         return (*self.decisions, *self.where)
 
     @property
@@ -141,7 +148,9 @@ class PackComponent:
         if self.prefix:
             spec["prefix"] = self.prefix
         if self.where:
-            spec["where"] = [record.table for record in self.where]
+            spec[SELECTION if self.is_complete else "where"] = [
+                record.table for record in self.where
+            ]
         if self.duplicates is not None:
             spec["duplicates"] = [record.table for record in self.duplicates]
         return spec
@@ -190,14 +199,19 @@ class PackPhase:
         """The records of all tables that packing reads."""
         inputs: list[TableRecord] = []
         for component in self.components:
-            inputs += component.tables + component.all_decisions + component.held_out
+            inputs += component.tables + component.decisions + component.where + component.held_out
             inputs += component.duplicates or ()
         return tuple(inputs)
 
     @cached_property
     def row_spec(self) -> str:
         """A hash of the settings. New packs are only appended to packs with the same hash."""
-        return records.row_spec(self.spec)
+        # Resampling can be turned on and off, which outdates documents like a change of the rules.
+        components = [
+            {name: value for name, value in component.spec.items() if name != SELECTION}
+            for component in self.components
+        ]
+        return records.row_spec(self.spec | {"components": components})
 
     @cached_property
     def fingerprint(self) -> str:
@@ -206,6 +220,10 @@ class PackPhase:
         tokenizers = [component.tokens.metadata for component in self.components]
         # Other mixtures may add tokens outside of a prefix, which must not outdate these packs.
         growing = {table.table for item in self.components if item.prefix for table in item.tables}
+        for item in self.components:
+            # Other selections add samples to these tables. The prefix covers the used ones.
+            if item.prefix and item.is_complete:
+                growing.update(record.table for record in (*item.decisions, *item.held_out))
         versions = [record.version for record in self.inputs if record.table not in growing]
         versions += [item.prefix_version for item in self.components if item.prefix]
         return digest(digest(self.row_spec, *versions), records.canonical(tokenizers))

@@ -24,6 +24,7 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.index import top_file
 from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
+from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, NUM_WAIVED
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.stages.pack.dataset_card import (
@@ -33,7 +34,6 @@ from nextscale.pipelines.stages.pack.dataset_card import (
 )
 from nextscale.pipelines.stages.pack.noise_variants import SHARED, TOKENIZER_METADATA
 from nextscale.pipelines.stages.pack.packed_versions import (
-    Outdated,
     find_outdated,
     store_complete,
     write_versions,
@@ -80,16 +80,17 @@ class PackTable(PackPhase, Table):
         old = records.load_record(storage, self.table)
         started = time.time()
         tokenizer_id(self.tokenizer)  # This fails early if the tokenizer's file does not exist.
-        prepared, outdated = self._prepare(storage, old)
+        prepared, num_outdated = self._prepare(storage, old)
         plan = plan_packs(storage, prepared)
 
         parts = () if prepared.earlier is None else prepared.earlier.parts
         metadata = plan if prepared.earlier is None else _add_up(prepared.earlier.metadata, plan)
+        selected = next((record.metadata for record in self.components[0].where), {})
         metadata |= {
-            "num_outdated": len(outdated.first_repeats) + outdated.num_displaced,
-            "num_displaced": outdated.num_displaced,
+            "num_outdated": num_outdated,
+            "num_displaced": selected.get(NUM_WAIVED, 0),
             "num_purges": prepared.num_purges,
-            "balance_spec": self._balance_spec,
+            BALANCE_SPEC: selected.get(BALANCE_SPEC),
         }
         metadata.pop(records.LACKS_ROWS, None)
         if prepared.earlier is None:
@@ -119,9 +120,9 @@ class PackTable(PackPhase, Table):
             added = plan["num_packs"]
             total = prepared.earlier.num_rows
             logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
-        if outdated.num_displaced:
+        if metadata["num_displaced"]:
             logger.info(
-                f"  {self.table:<28} keeps {outdated.num_displaced:,} documents that resampling "
+                f"  {self.table:<28} keeps {metadata['num_displaced']:,} samples that resampling "
                 "has since displaced: pack.outdated=remove would take them out"
             )
         return record
@@ -131,42 +132,27 @@ class PackTable(PackPhase, Table):
         if not self.append and len(old.parts) != 1:
             return True  # Packs that were appended in several runs must be rebuilt as a whole.
         # A packed document is outdated if it has since been rejected, deleted or changed.
-        num_outdated = old.metadata.get("num_outdated", 0)
-        if self.append and self.outdated == "stop":
-            return bool(num_outdated > old.metadata.get("num_displaced", 0))
         keeps_outdated = self.append and self.outdated == "keep"
-        return bool(num_outdated) and not keeps_outdated
+        return bool(old.metadata.get("num_outdated")) and not keeps_outdated
 
-    @property
-    def _balance_spec(self) -> str | None:
-        """The hash of the first component's settings of resampling, or None without any."""
-        decisions = self.components[0].decisions
-        return decisions[0].metadata.get("balance_spec") if decisions else None
-
-    def _prepare(self, storage: Storage, old: TableRecord | None) -> tuple["PackTable", Outdated]:
+    def _prepare(self, storage: Storage, old: TableRecord | None) -> tuple["PackTable", int]:
         """Decide whether to append to the ``old`` packs, and handle their outdated documents.
 
         Depending on ``outdated``, this raises ConfigError, starts from scratch, keeps the outdated
         documents or removes them.
 
         Returns:
-            This table, with ``earlier`` set if it appends, and the outdated documents that remain
-            in the packs.
+            This table, with ``earlier`` set if it appends, and the number of outdated documents
+            that remain in the packs.
         """
         # `num_purges` counts the removals of outdated documents. It affects the folder's name, so
         # that a folder that has lost documents is never reused.
         from_scratch = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
         if old is None or not self._continues(old):
-            return from_scratch, Outdated({})
-        # Growth and takedowns move the quotas, and must not stop a scheduled run. New settings of
-        # resampling are the user's decision about the packs, like a stricter rule.
-        spec = self._balance_spec
-        has_same_balance = spec is not None and old.metadata.get("balance_spec", spec) == spec
-        keeps_displaced = has_same_balance and self.outdated == "stop"
-        outdated = find_outdated(storage, old, self.components[0], keeps_displaced=keeps_displaced)
-        outdated_documents = outdated.first_repeats
+            return from_scratch, 0
+        outdated_documents = find_outdated(storage, old, self.components[0])
         if not outdated_documents:
-            return replace(from_scratch, earlier=old), outdated
+            return replace(from_scratch, earlier=old), 0
 
         problem = (
             f"{len(outdated_documents):,} packed documents were since rejected, deleted or "
@@ -179,18 +165,18 @@ class PackTable(PackPhase, Table):
             )
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
         if self.outdated == "rebuild":
-            return from_scratch, Outdated({})
+            return from_scratch, 0
         if self.outdated == "keep":
-            return replace(from_scratch, earlier=old), outdated
+            return replace(from_scratch, earlier=old), len(outdated_documents)
 
         # The setting is "remove". Save `num_outdated` before removing anything, so that the next
         # run resumes an interrupted removal.
         metadata = old.metadata | {"num_purges": from_scratch.num_purges + 1, "purged": True}
-        metadata |= {"num_outdated": len(outdated_documents), "num_displaced": 0}
+        metadata |= {"num_outdated": len(outdated_documents)}
         old = replace(old, metadata=metadata)
         records.save_record(storage, old)
         remove_outdated(storage, old, outdated_documents)
-        return replace(self, earlier=old, num_purges=from_scratch.num_purges + 1), Outdated({})
+        return replace(self, earlier=old, num_purges=from_scratch.num_purges + 1), 0
 
     def _continues(self, old: TableRecord) -> bool:
         """Return whether appending is on, and ``old`` has the same settings and tokenizers."""

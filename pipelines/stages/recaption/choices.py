@@ -232,8 +232,8 @@ def conditions_on_texts(
             continue
         if rule.keep is not None:
             conditions.append(rule.keep)
-        for score, _ in cuts.get(rule.name, ()):
-            conditions.append(rule.condition(score))
+        if cuts.get(rule.name):
+            conditions.append(rule.condition(cuts[rule.name]))
     return tuple(conditions)
 
 

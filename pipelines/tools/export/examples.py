@@ -191,6 +191,8 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
         # Relatives of held-out samples, such as their duplicates, belong to neither split.
         if held_out_roles.get(sample_id) == "related":
             continue
+        if not sample["repeats"]:  # Only packs need this sample.
+            continue
         if sample_id in held_out_roles:
             exported[sample_id] = sample | {"split": "validation", "repeats": 1}
         else:

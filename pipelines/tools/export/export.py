@@ -380,6 +380,8 @@ def _plan(
     export_version = digest(str(VERSION), canonical(settings), export.root, document_phase.row_spec)
     held_out_versions = held_out[0].metadata[HELD_OUT_VERSIONS] if held_out else {}
     decisions = tables[Tables.DECISIONS.of(recipe.dataset)]
+    if settings.images == "level":  # These are the images that the recipe's packs can use.
+        decisions = tables.get(Tables.COMPONENT_DECISIONS.of(recipe.tokens_name), decisions)
     jobs = []
     # `number` indexes the files of the documents, `part.part` indexes a source's samples and
     # scores, and `part.index` indexes the dataset's decisions.

@@ -193,9 +193,10 @@ def rule_section(
 
 
 def _read_cutoff(con: duckdb.DuckDBPyConnection, table: str) -> tuple[Side, ...]:
-    """Return the score at which a `top` rule cuts, from the temporary table that stores it."""
-    rows = con.execute(f"SELECT score::DOUBLE FROM {table} WHERE isfinite(score)").fetchall()
-    return tuple(Side(score, above=True) for (score,) in rows)
+    """Return the score at which a `top` rule cuts. Of several groups, the extremes are returned."""
+    scores = f"SELECT _score::DOUBLE AS score FROM {table} WHERE isfinite(_score)"
+    [extremes] = con.execute(f"SELECT min(score), max(score) FROM ({scores})").fetchall()
+    return tuple(Side(score, above=True) for score in dict.fromkeys(extremes) if score is not None)
 
 
 def _samples_near_threshold(

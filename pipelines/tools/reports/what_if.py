@@ -20,10 +20,12 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import databases
-from nextscale.pipelines.decisions.balance import Balance, quotas
+from nextscale.pipelines.decisions.balance import Balance, count_uses
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
+from nextscale.pipelines.decisions.quota import read_topic_rows
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
+from nextscale.pipelines.decisions.waivers import NO_WAIVERS
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary import funnel
 from nextscale.pipelines.summary.counts import REASON
@@ -107,8 +109,15 @@ def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
     try:
         rule = Rule(name=name, keep=text)
         if top is not None:
-            by, _, unless = top[2].partition(" unless ")
-            rule = Rule(name=name, top=float(top[1]), by=by.strip(), unless=unless.strip() or None)
+            ranking, _, unless = top[2].partition(" unless ")
+            by, _, within = ranking.partition(" within ")
+            rule = Rule(
+                name=name,
+                top=float(top[1]),
+                by=by.strip(),
+                unless=unless.strip() or None,
+                within=within.strip() or None,
+            )
     except ValueError as error:
         raise ConfigError(f"--what-if `{change}`: {error}") from None
 
@@ -120,12 +129,15 @@ def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
 def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Decide) -> RuleCounts:
     """Count which samples the validated rules in ``config`` would select, without writing them."""
     # This stores the cut-offs of `top` rules and balancing in `con`, and returns SQL for each rule.
-    rejection_sql = prepare_cuts(con, decided.storage, decided.parts, config, decided.usable)
+    decision = decided.with_config(config)
+    rejection_sql = prepare_cuts(con, decided.storage, decision)
+    con.register("waivers", NO_WAIVERS)
     outcome = RuleCounts()
     for part in decided.parts:
+        decisions = decisions_sql(decided.storage, replace(decision, parts=(part,)), rejection_sql)
         rows = con.execute(
             f"SELECT status, {REASON} AS why, topic, count(*), sum(repeats)::BIGINT "
-            f"FROM ({decisions_sql(decided.storage, (part,), config, rejection_sql)}) GROUP BY ALL"
+            f"FROM ({decisions}) GROUP BY ALL"
         ).fetchall()
         for status, reason, topic_name, count, repeats in rows:
             outcome.ends[status, reason] += count
@@ -155,7 +167,7 @@ def estimate_outcome(
     # Balancing limits are absolute row counts, so they must be applied after scaling up. The
     # subset is therefore only grouped by topic, without any limits.
     balance = config.balance
-    grouping_only = Balance(by=balance.by) if balance else None
+    grouping_only = Balance(by=balance.by, level=balance.level) if balance else None
     counted = count_outcome(con, decided, replace(config, balance=grouping_only))
     # Scale up the sample counts by (status, reason), and the passing samples by topic.
     by_outcome = Counter(
@@ -166,10 +178,10 @@ def estimate_outcome(
     selected = passed.copy()
     repeats = passed.copy()
     if balance:
-        usable_rows = con.execute("SELECT topic, num_rows FROM quota").fetchall()
-        usable = {topic: subset.estimate(count) for topic, count in usable_rows}
-        for topic, quota in quotas(balance, usable).items():
-            repeats[topic] = round(passed[topic] * quota.count_uses(usable[topic]) / usable[topic])
+        usable = {topic: subset.estimate(count) for topic, count in read_topic_rows(con).items()}
+        for topic, num_uses in count_uses(balance, usable).items():
+            num_uncounted = 0 if balance.level else max(0, passed[topic] - usable[topic])
+            repeats[topic] = num_uses + num_uncounted
             selected[topic] = min(passed[topic], repeats[topic])
 
     by_outcome["kept", None] = selected.total()

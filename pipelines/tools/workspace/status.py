@@ -163,8 +163,8 @@ def status(recipe: Recipe) -> list[State]:
 
 def _describe_kept_documents(packs: TableRecord) -> str:
     """Return a remark on the outdated documents that up-to-date packs keep, or ""."""
-    if not packs.metadata.get("num_outdated"):
-        return ""
+    if packs.metadata.get("num_outdated"):
+        return f", with {packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
     if packs.metadata.get("num_displaced"):
-        return f", with {packs.metadata['num_displaced']:,} documents that resampling has displaced"
-    return f", with {packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
+        return f", with {packs.metadata['num_displaced']:,} samples that resampling has displaced"
+    return ""

@@ -38,7 +38,13 @@ from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.stages.pack.noise_variants import find_differences
 from nextscale.pipelines.stages.pack.prefixes import identify_prefix
 from nextscale.pipelines.stages.pack.selection import create_repeats_table, scan_documents
-from nextscale.pipelines.stages.pack.spec import PackComponent, PackPhase, Prefix, UsedDocuments
+from nextscale.pipelines.stages.pack.spec import (
+    SELECTION,
+    PackComponent,
+    PackPhase,
+    Prefix,
+    UsedDocuments,
+)
 
 MAX_ERRORS_SHOWN = 20
 SAMPLE_SIZE = 1_000  # This many documents are compared with their tokens in full.
@@ -178,11 +184,13 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
     components = []
     for component in config["components"]:
         tokens, *variants = load_tables(component.pop("tables"))
+        selection = component.pop(SELECTION, ())
         settings = component | {
             "tasks": tuple(component["tasks"]),
             "decisions": load_tables(component["decisions"]),
             "held_out": load_tables(component.get("held_out", ())),
-            "where": load_tables(component.get("where", ())),
+            "where": load_tables(component.get("where", selection)),
+            "is_complete": bool(selection),
         }
         if "duplicates" in component:
             settings["duplicates"] = load_tables(component["duplicates"])

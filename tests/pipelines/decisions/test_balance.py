@@ -1,5 +1,7 @@
 """Balancing validates its settings, and meets the shares of a target distribution exactly."""
 
+import json
+import re
 from collections import Counter
 from fractions import Fraction
 from pathlib import Path
@@ -11,20 +13,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.balance import (
     Balance,
-    absent_topics,
     cap_for_skew,
     check_topics,
+    count_uses,
     divide,
-    prepare_quota,
-    quotas,
-    repeats_sql,
     target_repeats,
 )
+from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary.rejections import loss_lines
 from tests.pipelines.small_tables import make_recipe, png, write_table
@@ -66,7 +64,7 @@ def test_shares_that_add_up_to_one_are_accepted_despite_rounding() -> None:
 
 
 @given(
-    counts=st.dictionaries(st.sampled_from(TOPICS), st.integers(1, 1000), min_size=1),
+    counts=st.dictionaries(st.sampled_from(TOPICS), st.integers(20, 1000), min_size=1),
     target=st.dictionaries(st.sampled_from(TOPICS), st.integers(0, 25), min_size=1),
     max_repeats=st.integers(1, 5),
     total=st.none() | st.integers(1, 2000),
@@ -74,7 +72,10 @@ def test_shares_that_add_up_to_one_are_accepted_despite_rounding() -> None:
 def test_each_topic_is_within_one_row_of_its_target_share(
     counts: dict[str, int], target: dict[str, int], max_repeats: int, total: int | None
 ) -> None:
-    """`counts` has the available rows of each topic, and `target` its share in percent."""
+    """`counts` has the available rows of each topic, and `target` its share in percent.
+
+    No topic is a stray one, which has a test of its own.
+    """
     shares = {topic: share / 100 for topic, share in target.items()}
     balance = Balance(target=shares, max_repeats=max_repeats, total=total)
     repeats = target_repeats(balance, counts)
@@ -98,12 +99,6 @@ def test_each_topic_is_within_one_row_of_its_target_share(
         weights[t] / total_weight * (num_rows + 1) > max_repeats * n for t, n in counts.items()
     )
     assert is_used_up or num_rows == total
-
-    # A quota gives each row `repeats` uses, and `num_more` rows one more use.
-    for topic, quota in quotas(balance, counts).items():
-        assert quota.repeats * counts[topic] + (quota.num_more or 0) == repeats[topic]
-        assert quota.num_more is not None
-        assert (quota.num_more > 0) == (quota.rate > 0)
 
 
 def test_the_scarcest_topic_limits_the_rows_of_all_other_topics() -> None:
@@ -139,49 +134,49 @@ def test_the_scarcest_topic_limits_the_rows_of_all_other_topics() -> None:
 def test_a_temperature_flattens_the_topic_sizes_that_the_keep_rates_leave() -> None:
     counts = {"human": 3_600, "landscape": 100, "food": 400, "o'hare": 50}
     balance = Balance(keep_rates={"human": 0.25, "o'hare": 0.0}, temperature=2.0)
-    sizes = {topic: quota.rate * counts[topic] for topic, quota in quotas(balance, counts).items()}
+    sizes = count_uses(balance, counts)
     # The rates leave 900, 100 and 400 rows, whose square roots are in the ratio 3 : 1 : 2.
-    assert sizes == pytest.approx({"human": 300, "landscape": 100, "food": 200, "o'hare": 0})
+    assert sizes == {"human": 300, "landscape": 100, "food": 200, "o'hare": 0}
 
 
-def select_repeats(balance: Balance, ids_by_topic: dict[str, list[str]]) -> dict[str, int]:
-    """Return the repeats that the SQL queries of balancing give to each id."""
-    rows = [
-        {"topic": topic, "sample_id": id_} for topic, ids in ids_by_topic.items() for id_ in ids
-    ]
-    with connect_in_memory() as con:
-        con.register("passed", pa.Table.from_pylist(rows))
-
-        def scan(query, _):
-            ranked = f"SELECT *, {balance.u} AS value FROM passed WHERE topic IS NOT NULL"
-            return [con.sql(f"WITH ranked AS ({ranked}) {query}").to_arrow_table()]
-
-        prepare_quota(con, scan, len(rows), balance)
-        assert absent_topics(con, balance) == []
-        sql = f"SELECT sample_id, {repeats_sql(balance)} FROM passed LEFT JOIN quota USING (topic)"
-        return dict(con.execute(sql).fetchall())
-
-
-def test_keep_rates_and_the_cap_keep_the_rows_with_the_lowest_random_numbers() -> None:
-    balance = Balance(keep_rates={"food": 0.25}, cap=15, seed=3)
-    food_ids = [f"food {number}" for number in range(40)]
-    human_ids = [f"human {number}" for number in range(40)]
-    kept_ids = [id_ for id_ in food_ids if uniform(Purpose.RESAMPLING, id_, 3) < 0.25]
-    assert 0 < len(kept_ids) < 15
-    kept_ids += sorted(human_ids, key=lambda id_: uniform(Purpose.RESAMPLING, id_, 3))[:15]
-
-    repeats = select_repeats(balance, {"food": food_ids, "human": human_ids})
-    assert repeats == {id_: int(id_ in kept_ids) for id_ in food_ids + human_ids}
+def test_the_cap_follows_the_keep_rates() -> None:
+    balance = Balance(keep_rates={"food": 0.25}, cap=15)
+    assert count_uses(balance, {"food": 40, "human": 40}) == {"food": 10, "human": 15}
 
 
 def test_a_share_is_rounded_up_and_removes_rows_from_the_largest_topic() -> None:
-    food_ids = [f"food {number}" for number in range(3)]
-    human_ids = [f"human {number}" for number in range(18)]
-    # Half of the 21 rows is rounded up to 11 rows.
-    kept_ids = food_ids + sorted(human_ids, key=lambda id_: uniform(Purpose.RESAMPLING, id_, 0))[:8]
+    assert count_uses(Balance(share=0.5), {"food": 3, "human": 18}) == {"food": 3, "human": 8}
 
-    repeats = select_repeats(Balance(share=0.5), {"food": food_ids, "human": human_ids})
-    assert repeats == {id_: int(id_ in kept_ids) for id_ in food_ids + human_ids}
+
+@pytest.mark.parametrize(
+    "balance",
+    [
+        Balance(),
+        Balance(share=0.5),
+        Balance(cap=120),
+        Balance(temperature=2),
+        Balance(temperature=5, keep_rates={"food": 0.5}),
+        Balance(target={"maps": 0.4, "people": 0.3, "food": 0.3}),
+        Balance(target={"maps": 0.1, "people": 0.3}, max_repeats=3),
+        Balance(target={"people": 0.4, "food": 0.3, "plants": 0.2}),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("scale", [1, 1000])
+def test_one_stray_image_decides_nothing(balance: Balance, scale: int) -> None:
+    counts = {"people": 250 * scale, "food": 150 * scale, "plants": 100 * scale}
+    without = count_uses(balance, counts)
+    with_stray = count_uses(balance, counts | {"maps": 1})
+    assert with_stray.pop("maps") <= balance.max_repeats
+    assert with_stray == pytest.approx(without, rel=0.11)
+
+
+def test_a_topic_is_banned_by_its_setting_and_not_by_its_quota() -> None:
+    assert Balance(keep_rates={"cats": 0}, cap=1).bans("cats")
+    assert not Balance(keep_rates={"cats": 0}, cap=1).bans("dogs")
+    assert Balance(target={"cats": 0.3, "dogs": 0.7}).bans("mice")
+    assert Balance(target={"cats": 0, "dogs": 0.7}).bans("cats")
+    assert not Balance(target={"cats": 0, "dogs": 0.7}).bans("mice")
 
 
 def test_a_balance_with_an_unknown_topic_is_refused() -> None:
@@ -211,26 +206,33 @@ def test_by_default_a_topic_with_60_percent_gets_at_most_30(others, scale) -> No
     counts = [scale * count for count in (60, *others)]
     cap = cap_for_skew(counts)
     assert cap / sum(min(count, cap) for count in counts) <= 0.3
-    assert cap >= sorted(counts)[(len(counts) - 1) // 2]  # The smaller half of the topics stays.
+
+
+def with_tail(*largest: int) -> list[int]:
+    """Return topics with these percentages, and a tail with sizes 1 / rank that makes 13."""
+    tail = 1 / np.arange(1, 14 - len(largest))
+    percentages = [*largest, *((100 - sum(largest)) * tail / tail.sum())]
+    return [round(1000 * percentage) for percentage in percentages]
 
 
 @pytest.mark.parametrize(
-    ("counts", "min_kept"),
+    ("counts", "min_kept", "max_share"),
     [
-        ([], 1),
-        ([7], 1),
-        ([1000, 1050, 950, 1020, 900], 1),
-        ([20] * 6 + [1] * 5, 1),  # A classifier has made five mistakes.
-        ([100] * 5 + [2] * 8, 1),
-        ([10**6] * 5 + [20] * 12, 1),
-        ([990] + [1] * 10, 1),  # This source has one subject.
-        ([500] * 3 + [10] * 4, 1),
-        ([10**6 // rank**2 for rank in range(1, 100)], 0.5),
+        ([7], 1, 1),
+        ([1000] * 13, 1, 0.08),
+        ([1000, 1050, 950, 1020, 900], 0.9, 0.21),
+        ([20] * 6 + [1] * 5, 0.85, 0.17),  # A classifier has made five mistakes.
+        ([10**6] * 5 + [20] * 12, 0.99, 0.2),
+        ([990] + [1] * 10, 0.95, 1),  # This source has one subject.
+        ([500] * 3 + [10] * 4, 0.9, 0.33),
+        (with_tail(70), 0.25, 0.2),
+        (with_tail(40, 40), 0.25, 0.3),
+        (with_tail(80), 0.25, 0.55),
     ],
 )
-def test_by_default_even_topics_stay_and_half_always_does(counts, min_kept) -> None:
-    cap = cap_for_skew(counts)
-    assert sum(min(count, cap) for count in counts) >= min_kept * sum(counts)
+def test_the_default_is_as_strong_as_the_skew(counts, min_kept, max_share) -> None:
+    assert count_kept(counts) >= min_kept * sum(counts)
+    assert cap_for_skew(counts) / count_kept(counts) <= max_share
 
 
 def count_kept(counts: list[int]) -> int:
@@ -264,6 +266,9 @@ def test_the_guide_shows_what_the_default_does() -> None:
         "one topic with 60%, and four equal ones": [600] + [100] * 4,
         "one topic with 70%, and four equal ones": [700] + [75] * 4,
         "one topic with 80%, and four equal ones": [800] + [50] * 4,
+        "one topic with 90%, and four equal ones": [900] + [25] * 4,
+        "one topic with 70%, and a tail of 12": with_tail(70),
+        "two topics with 40%, and a tail of 11": with_tail(40, 40),
         "3 topics of 500 images, and 4 of 10": [500] * 3 + [10] * 4,
     }
     rows = []
@@ -276,15 +281,53 @@ def test_the_guide_shows_what_the_default_does() -> None:
     assert "\n".join(rows) in guide.read_text(), "\n".join(rows)
 
 
+def curate_topics(topics: list[Any], **balance: Any) -> tuple[Counter[str], list[str]]:
+    """Return the kept topics of new images in the current folder, and the summary."""
+    if not Path("data").exists():
+        Path("data").mkdir()
+        rows = [{"image": png(n), "caption": "A pattern.", "t": t} for n, t in enumerate(topics)]
+        write_table("a.parquet", rows)
+    decide = {"balance": {"by": "metadata->>'t'"} | balance}
+    recipe = make_recipe("image", {"kind": "parquet"}, decide=decide)
+    curate(recipe)
+    kept = query(recipe, "SELECT topic FROM results WHERE status = 'kept'")
+    return Counter(topic for (topic,) in kept), loss_lines(recipe)
+
+
 def test_the_summary_states_the_largest_share_before_and_after(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "data").mkdir()
     topics = ["cat"] * 30 + ["dog", "bus", "sea", "pie"] * 5
-    rows = [{"image": png(n), "caption": "A pattern.", "t": t} for n, t in enumerate(topics)]
-    write_table("a.parquet", rows)
-    recipe = make_recipe("image", {"kind": "parquet"}, decide={"balance": {"by": "metadata->>'t'"}})
-    curate(recipe)
-    kept = query(recipe, "SELECT metadata->>'t' FROM results WHERE status = 'kept'")
-    assert Counter(topic for (topic,) in kept) == Counter(topics) - Counter(cat=25)
+    kept, lines = curate_topics(topics)
+    assert kept == Counter(topics) - Counter(cat=25)
     line = "drops 50.0% of the samples that pass the rules. The largest topic has 60.0% before "
-    assert f"{line}(cat), and 20.0% after (cat)" in loss_lines(recipe)[0]
+    assert f"{line}(cat), and 20.0% after (cat)" in lines[0]
+    assert "warning" not in "".join(lines)
+
+
+@pytest.mark.parametrize("balance", [{}, {"temperature": 1.2}], ids=str)
+def test_the_summary_names_a_setting_that_halves_a_dominant_topic(
+    tmp_path, monkeypatch, balance
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    topics = ["cat"] * 29 + ["dog", "bus", "sea"]
+    _, lines = curate_topics(topics, **balance)
+    [(name, value)] = re.findall(
+        r"warning: .* cat .* decide\.balance\.(\w+)=(\S+)", "\n".join(lines)
+    )
+    kept, lines = curate_topics(topics, **balance, **{name: json.loads(value)})
+    assert kept == {"cat": 3, "dog": 1, "bus": 1, "sea": 1}
+    assert "still has" not in "".join(lines)
+
+
+def test_lists_of_labels_are_refused_with_an_expression_that_works(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    topics = [["person", "kite"], ["person", "cake"], ["person"], ["boat", "kite"]]
+    with pytest.raises(ConfigError, match="lists of labels") as error:
+        curate_topics(topics, cap=1)
+    by = str(error.value).split("`")[-2]
+    assert curate_topics(topics, by=by, cap=1)[0] == {"person": 1, "boat": 1}
+
+    columns = pa.schema({"tags": pa.list_(pa.string())})
+    with pytest.raises(ConfigError, match=r"as in `tags\[1\]`"):
+        Decide(balance=Balance(by="tags")).check(columns)
+    Decide(balance=Balance(by="tags[1]")).check(columns)

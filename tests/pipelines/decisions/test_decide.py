@@ -5,6 +5,7 @@ import hashlib
 import itertools
 import math
 import random
+import re
 from collections import Counter
 from fractions import Fraction
 from pathlib import Path
@@ -21,9 +22,9 @@ from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.pipelines.decisions.balance import Balance, cap_for_skew
+from nextscale.pipelines.decisions.balance import Balance, count_uses
 from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.decisions.decide import Decide, Decision, changed_cuts, decide
+from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.sources.parts import dataset_parts
@@ -138,16 +139,22 @@ def expected(rows: list[Row], config: Decide) -> list[Row]:
     for rule in config.rules:
         value = {row["sample_id"]: VALUES[rule.expression](row) for row in rows}
         if rule.top is not None:
+            group = {row["sample_id"]: rule.within and row[rule.within] for row in rows}
             passed = [
                 row["sample_id"]
                 for row in scored_rows
                 if not failures[row["sample_id"]] and value[row["sample_id"]] is not None
             ]
-            best = sorted(passed, key=lambda id_: (-value[id_], id_))
-            best = best[: max(math.ceil(Fraction(str(rule.top)) * len(best)), 1)]
-            cut = (-value[best[-1]], best[-1]) if best else (-math.inf, "")
+            cuts = {}
+            for id_ in passed:
+                ranked = sorted((-value[i], i) for i in passed if group[i] == group[id_])
+                cuts[group[id_]] = ranked[math.ceil(Fraction(str(rule.top)) * len(ranked)) - 1]
             # Rows that failed an earlier rule are compared with the same cut.
-            value |= {i: (-v, i) <= cut for i, v in value.items() if v is not None}
+            value |= {
+                i: (-v, i) <= cuts.get(group[i], (-math.inf, ""))
+                for i, v in value.items()
+                if v is not None
+            }
         for id_, passes in value.items():
             if passes is None:
                 failures[id_].append(f"{rule.name}:missing")
@@ -194,20 +201,12 @@ def balanced(kept: list[Row], balance: Balance) -> dict[str, int]:
     by_topic = {t: sorted(ids, key=lambda id_: (drawn[id_], id_)) for t, ids in by_topic.items()}
     if balance.target:
         return targeted(by_topic, balance)
-    rate = {topic: balance.keep_rates.get(topic, 1.0) for topic in by_topic}
-    if balance.temperature is not None:
-        left = {t: len(by_topic[t]) * rate[t] for t in by_topic if rate[t] > 0}
-        share = {topic: n ** (1 / balance.temperature) / n for topic, n in left.items()}
-        for topic in share:
-            rate[topic] *= share[topic] / max(share.values())
-    cap = balance.cap
-    if not (
-        balance.keep_rates or balance.temperature or cap
-    ):  # test_balance.py checks the default.
-        cap = cap_for_skew([len(ids) for ids in by_topic.values()])
-    kept_ids = []
-    for topic, ids in by_topic.items():
-        kept_ids += [id_ for id_ in ids if drawn[id_] < rate[topic]][:cap]
+    if balance.keep_rates and not (balance.temperature or balance.cap):
+        rates = {i: balance.keep_rates.get(t, 1) for t, ids in by_topic.items() for i in ids}
+        return {id_: int(drawn[id_] < rates[id_]) for id_ in drawn}
+    # test_balance.py checks the numbers of the other methods.
+    uses = count_uses(balance, {topic: len(ids) for topic, ids in by_topic.items()})
+    kept_ids = [id_ for topic, ids in by_topic.items() for id_ in ids[: uses[topic]]]
     return {id_: int(id_ in kept_ids) for id_ in drawn}
 
 
@@ -252,6 +251,7 @@ RULES = st.lists(
             ("clarity", 0.07),
             ("beauty - clarity", 0.7),
             ("beauty - clarity", 1.0),
+            ("clarity", 0.4),  # This fraction applies within each topic.
         ]
     ),
     max_size=4,
@@ -291,7 +291,7 @@ def test_decisions_equal_a_plain_python_implementation(
         rules=tuple(
             Rule(name=f"it's {i}", keep=text)
             if top is None
-            else Rule(name=f"{i}", top=top, by=text)
+            else Rule(name=f"{i}", top=top, by=text, within="topic" if top == 0.4 else None)
             for i, (text, top) in enumerate(rules)
         ),
         balance=balance,
@@ -415,10 +415,16 @@ def test_new_topic_quotas_also_apply_to_unchanged_parts(tmp_path: Path) -> None:
     assert decisions == [row for row in expected(rows, config) if row["sample_id"] in ids]
 
 
-def test_held_cut_offs_do_not_reverse_earlier_decisions(tmp_path: Path) -> None:
+@pytest.mark.parametrize("within", [None, "topic"])
+def test_held_cut_offs_do_not_reverse_earlier_decisions(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], within: str | None
+) -> None:
     rows = make_rows(1, 80, "a")
-    rule = Rule(name="best", top=0.3, by="clarity")
-    config = Decide(rules=(rule,), balance=Balance(by="topic", cap=3), hold_cuts=True)
+    for row in rows[40:]:
+        row["clarity"] = row["clarity"] and 2.0
+    config = Decide(
+        rules=(Rule(name="best", top=0.3, by="clarity", within=within),), hold_cuts=True
+    )
     # Decide on the first 40 rows, and then on all 80. Each part has 20 rows.
     earlier_decisions = {
         row["sample_id"]: row for row in decided(tmp_path, {"a": rows[:40]}, config, 20)
@@ -428,9 +434,7 @@ def test_held_cut_offs_do_not_reverse_earlier_decisions(tmp_path: Path) -> None:
         row["sample_id"]: row for row in all_decisions if row["sample_id"] in earlier_decisions
     } == earlier_decisions
 
-    # A cut-off is [score, sample_id]. `changed_cuts` compares the held one with the new one.
-    cuts = ({"quantiles": {"best": [[score, "id"]]}} for score in (0.25, 0.5))
-    assert changed_cuts(*cuts) == {"best": "0.25 instead of 0.5"}
+    assert re.search(r"cut-off of `best`: [\d.]+ instead of 2 from all", capsys.readouterr().err)
 
     # Without the option, all rows are judged again, although the inputs are the same.
     without_hold = dataclasses.replace(config, hold_cuts=False)
@@ -464,7 +468,7 @@ def test_a_balanced_topic_without_rows_is_reported(
     rows = {"a": make_rows(1, 40, "a")}
     decided(tmp_path, rows, Decide(balance=Balance(keep_rates={"cats": 0.5, "cars": 0.5})), 7)
     output = capsys.readouterr().err
-    assert "balance names the topic `cars`, which no kept row of decisions/d has" in output
+    assert "balance names the topic `cars`, which no usable row of decisions/d has" in output
     assert "`cats`" not in output
 
 
@@ -543,7 +547,20 @@ def test_small_sources_share_connections(
     assert in_tasks == expected([row for part in rows.values() for row in part], config)
 
 
-def test_a_cut_off_of_zero_differs_from_none():
-    # A cut-off is [[score, sample_id]], or is empty if no row had a score.
-    held = {"quantiles": {"best": [[0.0, "a"]]}}
-    assert changed_cuts(held, {"quantiles": {"best": []}}) == {"best": "0 instead of none"}
+def test_a_held_cut_off_of_zero_stays_if_no_row_has_a_score(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),), hold_cuts=True)
+    for clarity, num_rows in ((0.0, 8), (None, 30)):
+        rows = [row | {"clarity": clarity} for row in make_rows(0, num_rows, "a")]
+        decided(tmp_path, {"a": rows}, config, 20)
+    assert "`best`: 0 instead of none" in capsys.readouterr().err
+
+
+def test_a_quantile_within_groups_keeps_the_best_of_each(tmp_path: Path) -> None:
+    rows = make_rows(2, 90, "a")
+    best = Rule(name="best", top=0.4, by="clarity", within="topic")
+    config = Decide(rules=(Rule(name="wide", keep="width >= 200"), best))
+    decisions = decided(tmp_path, {"a": rows}, config, 25)
+    assert decisions == expected(rows, config)
+    assert len({row["topic"] for row in decisions if row["status"] == "kept"}) == 4

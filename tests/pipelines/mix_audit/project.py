@@ -24,11 +24,10 @@ from tests.upgrades.write_workspace import write_clip
 
 PAPER = yaml.safe_load((Path(nextscale.__file__).parent / "pipelines/images.yaml").read_text())
 # These are 20 images that can become documents, and 4 that are too small.
-TOPICS = ["people"] * 10 + ["cars"] * 5 + ["food"] * 2 + ["maps", "plants", "ships"] + ["food"] * 4
+TOPICS = ["people"] * 10 + ["cars"] * 4 + ["food"] * 3 + ["maps"] * 3 + ["food"] * 4
 NUM_LARGE = 20
-# The 8 rows in the smallest topics have topics of the sizes 1, 1, 1, 2, 2, 5, 5 and 5.
-CAP = 22 / 8
-KEPT = {"people": CAP, "cars": CAP, "food": 2, "maps": 1, "plants": 1, "ships": 1}
+# The default keeps at least 4 topics of the smallest size, so this size is the cap.
+KEPT = dict.fromkeys(TOPICS, 3)
 STYLES = {"long": 0.6, "short": 0.3, "tags": 0.1}
 HOLD_OUT = 0.05  # The paper's share would select two images.
 COMPONENTS = {"images": 0.6, "clips": 0.1, "texts": 0.3}
@@ -43,6 +42,7 @@ ASKED = Asked(
     changed_codes=0.6 * 7 / 8,  # A sampled code is one of 8 equally near codes.
     validation=HOLD_OUT,
 )
+GRIDS = {64: "1x1 2x2 4x4", 128: "1x1 2x2 8x8", 256: "1x1 2x2 16x16"}
 DOCUMENTS = PAPER["documents"] | {"level": 64, "prompts": ["Describe it.", "Explain it."]}
 
 
@@ -50,7 +50,7 @@ DOCUMENTS = PAPER["documents"] | {"level": 64, "prompts": ["Describe it.", "Expl
 class Flat:
     """A tokenizer whose codes are all equally near to any image."""
 
-    schedules = Schedules({64: [parse_schedule("1x1 2x2 4x4")]})
+    schedules = Schedules({level: [parse_schedule(text)] for level, text in GRIDS.items()})
     bitwise = False
     num_codes = 16
     identity = "flat"

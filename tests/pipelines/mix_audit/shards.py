@@ -18,7 +18,10 @@ from scipy.stats import binomtest, chi2_contingency, norm
 
 NUM_RANKS = 8
 MIN_P = 1e-5  # An audit makes about 400 tests, so chance fails one audit in 250.
-_CAPTION = re.compile(r"Style (?P<style>\w+), source (?P<source>\w+), topic (?P<topic>\w+),")
+_CAPTION = re.compile(
+    r"Style (?P<style>\w+), source (?P<source>\w+), topic (?P<topic>\w+), "
+    r"and the number (?P<number>\d+)"
+)
 
 
 @dataclass(frozen=True)

@@ -28,9 +28,7 @@ def closest_rule_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
     for rule in decided.config.rules:
         condition = rule.keep
         if condition is None:
-            last_kept = record.metadata["cuts"]["quantiles"][rule.name]
-            cut_off = float(last_kept[0][0] if last_kept else "inf")
-            condition = rule.condition(cut_off)
+            condition = rule.condition(record.metadata["cuts"]["quantiles"][rule.name])
         statement = parse(condition)
         [node] = statement["node"]["select_list"]
         margin = _margin_sql(con, node, statement)

@@ -153,14 +153,11 @@ def _purge_metadata(metadata: dict[str, Any], removal: Removal) -> dict[str, Any
         metadata = metadata | {"largest": largest}
 
     # A topic may name a person. The next run counts the topics again.
-    metadata = {
-        name: metadata[name] for name in metadata if name not in ("topic_rows", "topic_uses")
-    }
+    metadata = {name: metadata[name] for name in metadata if not name.startswith("topic_")}
     cuts = metadata.get("cuts")
     if cuts:
         quantiles = {name: _shorten_ids(rows, removal) for name, rows in cuts["quantiles"].items()}
-        cuts = cuts | {"quantiles": quantiles, "quota": _shorten_ids(cuts["quota"], removal)}
-        metadata = metadata | {"cuts": cuts}
+        metadata = metadata | {"cuts": {"quantiles": quantiles, "held": cuts["held"]}}
     return metadata
 
 
