@@ -1,5 +1,6 @@
 """Each row of the table in docs/guides/lifecycle.md states the work that its change causes."""
 
+import json
 import re
 from collections import Counter
 from pathlib import Path
@@ -10,17 +11,20 @@ import nextscale
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.tokenize_offline import codes
 from tests.answers import CountingServer
-from tests.pipelines.projects import command, save_image, save_recipe
+from tests.pipelines.mix_audit.project import PAPER
+from tests.pipelines.projects import command, save_image, save_recipe, select
 
 pytestmark = pytest.mark.integration
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/lifecycle.md").read_text(encoding="utf-8")
 TABLE = re.search(r"(?m)^\| you \|.*\n.*\n((?:\|.*\n)+)", GUIDE)[1]
 ROWS = [[cell.strip() for cell in line.split("|")[1:-1]] for line in TABLE.splitlines()]
-# The rule keeps 7 of the 8 images. Every phrase of the table has another count.
-NUM_IMAGES = {"none": 0, "the newly kept": 1, "the moved": 2, "the new": 3}
-NUM_SEEN = 8
-NUM_KEPT = 7
+# The rule rejects the map, and the paper's resampling keeps two images of each other subject.
+SUBJECTS = ["food"] * 2 + ["cars"] * 2 + ["people"] * 7 + ["maps"] + ["food", "cars", "people"]
+NUM_IMAGES = {"none": 0, "the moved": 2, "the new": 3}
+NUM_SEEN = 12
+NUM_KEPT = 6
+KEPT = "SELECT key FROM results WHERE status = 'kept'"
 PACKS = "workspace/packs/photos-64"
 
 
@@ -53,22 +57,25 @@ def work(monkeypatch):
 
 def write_images(numbers):
     for number in numbers:
-        save_image(f"photos/{number}.png", number, side=128)
+        save_image(f"photos/{number}.png", number, side=64 if 4 <= number < 8 else 128)
+        Path(f"photos/{number}.json").write_text(json.dumps({"subject": SUBJECTS[number]}))
 
 
 def make_change(change, monkeypatch):
     """Change the files or the code as the table's first cell says, or return the overrides."""
+    person = select(f"{KEPT} AND topic = 'people'")[0]
     match change:
         case "add files":
-            write_images([10, 11, 12])
+            write_images([12, 13, 14])
         case "delete files":
-            Path("photos/0.png").unlink()
+            Path("photos", person).unlink()
         case "move or rename files":
             Path("photos/january").mkdir()
-            Path("photos/0.png").rename("photos/january/0.png")
-            Path("photos/1.png").rename("photos/one.png")
+            for suffix in (".png", ".json"):
+                Path("photos", person).with_suffix(suffix).rename(f"photos/january/0{suffix}")
+                Path(f"photos/1{suffix}").rename(f"photos/one{suffix}")
         case "make a rule stricter":
-            return ["decide.rules.late.keep=key < '5'"]
+            return [f"decide.rules.late.keep=key NOT IN ('11.png', '{person}') OR width = 0"]
         case "make a rule looser":
             return ["decide.rules.late.keep=width > 0"]
         case "use another captioner":
@@ -99,19 +106,25 @@ def test_a_change_causes_the_work_in_the_table(
 ):
     write_images(range(NUM_SEEN))
     # The rule reads `width`, so that the rejected image is scored too.
-    rules = [{"name": "late", "keep": "key != '7.png' OR width = 0"}]
-    sections = {"decide": {"rules": rules}, "tokenize": {}, "pack": {}}
+    rules = [{"name": "late", "keep": "key != '11.png' OR width = 0"}]
+    balance = PAPER["decide"]["balance"] | {"by": "metadata ->> 'subject'"}
+    sections = {name: PAPER[name] for name in ("tokenize", "pack")}
+    sections["decide"] = {"rules": rules, "balance": balance}
+    sections["documents"] = PAPER["documents"] | {"level": 64}
     recipe = save_recipe("photos", captions=server.captions(), **sections)
     command("pack", recipe)
     assert (work, server.take_count()) == ({"scores": NUM_SEEN, "codes": NUM_KEPT}, NUM_KEPT)
     work.clear()
     earlier = read_documents(PACKS)
+    kept = set(select(KEPT))
 
     overrides = make_change(change, monkeypatch)
     output = command("pack", recipe, *overrides, status=2 if packs == "outdated" else 0)
-    assert work["scores"] == NUM_IMAGES.get(scores, NUM_SEEN)
-    assert server.take_count() == NUM_IMAGES.get(captions, NUM_KEPT)
-    assert work["codes"] == NUM_IMAGES.get(encoded, NUM_KEPT)
+    expected = NUM_IMAGES | {"the newly kept": len(set(select(KEPT)) - kept)}
+    assert work["scores"] == expected.get(scores, NUM_SEEN)
+    assert server.take_count() == expected.get(captions, NUM_KEPT)
+    assert work["codes"] == expected.get(encoded, NUM_KEPT)
+    assert captions == "none" or expected.get(captions, NUM_KEPT)
 
     current = read_documents(PACKS)
     assert current[: len(earlier)] == earlier

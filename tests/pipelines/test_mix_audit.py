@@ -1,5 +1,6 @@
 """An independent audit of the shards finds the recipe's fractions, and so does the packs' card."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.summary.mix import load_mix, mix_warnings
 from nextscale.tokenize_offline import text
 from tests.chat_server import chat_server
-from tests.pipelines.mix_audit import project
+from tests.pipelines.mix_audit import paper_mixtures, project
 from tests.pipelines.mix_audit.shards import read_documents
 
 # `webdataset` leaves its shards open.
@@ -63,3 +64,21 @@ def test_recipes_growth_and_mixtures_have_the_asked_mix(url) -> None:
 @pytest.mark.usefixtures("ray_session")
 def test_a_ray_dataset_has_the_asked_mix(url) -> None:
     assert not project.audit_ray_dataset(NUM_IMAGES, url)
+
+
+def test_all_mixtures_of_the_paper_are_balanced(url) -> None:
+    photos = paper_mixtures.write_photos(url)
+    for name, component in paper_mixtures.pack_mixtures():
+        table = Path("workspace/packs", name)
+        documents = read_documents(table, text.load().decode)
+        expected = paper_mixtures.expect_topics(photos, component)
+        if name != "alignment":
+            assert documents["topic"].value_counts().to_dict() == expected, name
+        asked = replace(project.ASKED, shares={"topic": dict.fromkeys(expected, 1 / len(expected))})
+        assert not project.find_faults(str(table), asked, has_validation=False), name
+        assert not list(mix_warnings(Storage("workspace"), f"packs/{name}"))
+
+        # Each image is among the best of its own topic, whatever the scores of the others are.
+        usable = photos[photos["side"] >= component["level"]]
+        ranks = usable.groupby("topic")["aesthetic"].rank(ascending=False, pct=True)
+        assert ranks[documents["number"].astype(int)].max() <= component.get("top", 1), name
