@@ -43,6 +43,7 @@ class Purpose(Enum):
     RANDOM_ARM = "random arm {seed} {id}"
     TOKENIZER_COMPARISON = "tokenizer comparison {seed} {id}"
     TOKENIZER_SUBSET = "tokenizer subset {seed} {id}"
+    TOKENIZER_FILE_VALIDATION = "{seed}{id}"  # The bundled tokenizer's split depends on this text.
     TOKENIZER_VALIDATION = "tokenizer validation {seed} {id}"
 
 

@@ -208,7 +208,9 @@ def split(
     def is_held_out(name: str) -> bool:
         # Files keep the split of the bundled tokenizer. Resampling never draws for their names.
         is_file_name = "." in name
-        purpose = Purpose.RESAMPLING if is_file_name else Purpose.TOKENIZER_VALIDATION
+        purpose = (
+            Purpose.TOKENIZER_FILE_VALIDATION if is_file_name else Purpose.TOKENIZER_VALIDATION
+        )
         return fnmatch(name, pattern) and uniform(purpose, name, seed) < fraction
 
     held_out = np.array([is_held_out(name) for name in names], bool)

@@ -41,6 +41,7 @@ def test_all_purposes_and_seeds_are_even_and_independent_in_pairs() -> None:
 
 def test_the_draws_of_stored_results_never_change() -> None:
     """Commit 06f63b3d has computed these values."""
+    assert uniform(Purpose.TOKENIZER_FILE_VALIDATION, "00") == 0.7771048379122639
     assert uniform(Purpose.VALIDATION_SPLIT, "00") == 0.08408694976726652
     assert uniform(Purpose.CAPTION_STYLE, "00", 3, option="short") == 0.10230918765312294
     assert uniform(Purpose.CAPTION_CHOICE, "00") == 0.5584637770332075

@@ -66,6 +66,7 @@ def test_a_ray_dataset_has_the_asked_mix(url) -> None:
     assert not project.audit_ray_dataset(NUM_IMAGES, url)
 
 
+@pytest.mark.promise
 def test_all_mixtures_of_the_paper_are_balanced(url) -> None:
     photos = paper_mixtures.write_photos(url)
     for name, component in paper_mixtures.pack_mixtures():

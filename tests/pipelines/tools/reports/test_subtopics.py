@@ -44,7 +44,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> dict:
     for seed, name in enumerate(names):
         save_image(folder / f"images/{name}.png", seed, 256, "A pattern.")
     operator = {
-        "use": "tests.pipelines.tools.reports.test_subtopics:label_by_key",
+        "use": f"{__name__}:label_by_key",
         "reads": ["key"],
         "columns": {"topic": "string", "subtopic": "string"},
     }
