@@ -206,7 +206,7 @@ def split(
     names = (name.as_py() for name in images.names)
 
     def is_held_out(name: str) -> bool:
-        # Files keep the split of the bundled tokenizer. Resampling never draws for their names.
+        # Files keep the split of the bundled tokenizer.
         is_file_name = "." in name
         purpose = (
             Purpose.TOKENIZER_FILE_VALIDATION if is_file_name else Purpose.TOKENIZER_VALIDATION

@@ -54,7 +54,7 @@ class Balance:
     # Fraction of all rows to keep, by giving all topics the same cap.
     share: float | None = None
     # Drop the images and clips that are too small for this resolution, without counting them. Packs
-    # do so for their own level anyway, so this is for exports and Ray datasets.
+    # do so for their own level anyway. Set it if no output needs smaller ones, to save captions.
     level: int | None = None
 
     def __post_init__(self) -> None:

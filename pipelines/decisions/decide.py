@@ -268,14 +268,15 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
 
 
 def _note_missing_topics(settings: Balance, topics: Collection[str], table: str) -> None:
+    """Log the topics that the settings name, but that no counted row has."""
+    is_selection = Tables.COMPONENT_DECISIONS.includes(table)
     for topic in settings.named_topics:
-        if topic not in topics and not (
-            settings.bans(topic) and Tables.COMPONENT_DECISIONS.includes(table)
-        ):
-            logger.warning(
-                f"  note: decide.balance names the topic `{topic}`, which no usable row of "
-                f"{table} has"
-            )
+        # A banned topic may only be a typo, which the dataset's own decisions report.
+        if topic in topics or (is_selection and settings.bans(topic)):
+            continue
+        logger.warning(
+            f"  note: decide.balance names the topic `{topic}`, which no usable row of {table} has"
+        )
 
 
 def _load_held_cuts(storage: Storage, decision: Decision) -> Cuts | None:
@@ -630,28 +631,12 @@ def decisions_sql(storage: Storage, decision: Decision, failures: list[str]) -> 
     own_failures = failures[len(config.rules) :]
     rescues = [has_override_sql(storage, parts, "keep")]
     rescues += [f"({failure}) IS NULL" for failure in own_failures]
+    stratum = _stratum_sql(decision) if config.balance else "NULL"
     judged = f"""
         SELECT sample_id, error, {config.topic} AS topic, {failed} AS failed_rules,
-            {" AND ".join(rescues)} AS is_rescued
+            {" AND ".join(rescues)} AS is_rescued, {stratum} AS stratum, {CONTENT_SQL} AS content
+        FROM ({base})
     """
-
-    uses = "1 AS uses, false AS is_waived, true AS is_counted"
-    if config.balance:
-        judged += f", {_stratum_sql(decision)} AS stratum, {CONTENT_SQL} AS content FROM ({base})"
-        judged = f"""
-            FROM ({judged}) LEFT JOIN quota USING (stratum) LEFT JOIN waivers USING (sample_id)
-        """
-        # Only passed rows need their random number, which costs an MD5 hash each.
-        passed = "error IS NULL AND (len(failed_rules) = 0 OR is_rescued)"
-        repeats = repeats_sql(draw_sql(config.balance, "content"))
-        uses = f"""
-            CASE WHEN {passed} THEN {repeats} END AS drawn,
-            min_repeats IS NOT NULL AND is_banned IS NOT TRUE
-                AND (drawn = 0 OR drawn < min_repeats) IS TRUE AS is_waived,
-            if(is_waived, min_repeats, drawn) AS uses
-        """
-    else:
-        judged += f" FROM ({base})"
     dropped = "'balance:' || topic"
     if decision.selection:
         dropped = f"if(is_counted, {dropped}, '{TOO_SMALL}')"
@@ -671,5 +656,21 @@ def decisions_sql(storage: Storage, decision: Decision, failures: list[str]) -> 
                WHEN uses = 0 THEN {dropped} END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,
           topic, if(status = 'kept', greatest(uses, is_rescued::INTEGER), 0)::INTEGER AS repeats
-        FROM (SELECT *, {uses} FROM ({judged}))
+        FROM ({_add_uses_sql(judged, config.balance)})
+    """
+
+
+def _add_uses_sql(judged: str, settings: Balance | None) -> str:
+    """Add the columns ``uses``, ``is_waived`` and ``is_counted`` to the rows of a query."""
+    if settings is None:
+        return f"SELECT *, 1 AS uses, false AS is_waived, true AS is_counted FROM ({judged})"
+    # Only passed rows need their random number, which costs an MD5 hash each.
+    passed = "error IS NULL AND (len(failed_rules) = 0 OR is_rescued)"
+    return f"""
+        SELECT *,
+            CASE WHEN {passed} THEN {repeats_sql(draw_sql(settings, "content"))} END AS drawn,
+            min_repeats IS NOT NULL AND is_banned IS NOT TRUE
+                AND (drawn = 0 OR drawn < min_repeats) IS TRUE AS is_waived,
+            if(is_waived, min_repeats, drawn) AS uses
+        FROM ({judged}) LEFT JOIN quota USING (stratum) LEFT JOIN waivers USING (sample_id)
     """
