@@ -244,16 +244,16 @@ def test_another_recipe_for_the_source_leaves_out_used_samples_and_their_copies(
 def test_repeats_epochs_and_where_apply_to_the_unused_documents(monkeypatch):
     # Each of the four source parts is divided into two parts of tokens.
     monkeypatch.setattr(TextRecipe, "samples_per_part", 5)
-    # Balancing repeats each of the 10 texts with a multiple of 4 three times.
+    # Balancing repeats each text with a multiple of 4 three times, also among the first 36.
     by = "((metadata->>'n')::INT % 4 = 0)::VARCHAR"
     balance = {"by": by, "target": {"true": 0.5, "false": 0.5}, "max_repeats": 3}
     save_texts(40, decide={"balance": balance})
     # The first mixture uses all of the source's first part, and some of the second part.
     mix(save_mixture("first", below(13)))
-    result = mix(save_mixture("second", below(35) | {"max_epochs": 2}, exclude=FIRST))
+    result = mix(save_mixture("second", below(36) | {"max_epochs": 2}, exclude=FIRST))
     assert len(result.table.components[0].tokens.parts) == 8
-    assert packed("second") == {n: 2 if n % 4 else 6 for n in range(13, 35)}
-    assert result.removals == {"texts": {"where": 5, "used before": 13, "packed": 22}}
+    assert packed("second") == {n: 2 if n % 4 else 6 for n in range(13, 36)}
+    assert result.removals == {"texts": {"where": 4, "used before": 13, "packed": 23}}
     command("packs", "verify", "second.yaml")
 
 
