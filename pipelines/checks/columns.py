@@ -107,6 +107,12 @@ def check_scores(recipe: Recipe) -> pa.Schema:
         recipe.duplicates.check(columns)
         columns = pa.schema([*columns, *duplicate_columns(recipe.duplicates.kinds)])
     recipe.decide.check(columns)
+    balance = recipe.decide.balance
+    if balance and balance.level and recipe.usability.max_cropped is None:
+        raise ConfigError(
+            f"decide.balance.level is {balance.level}, but it needs the scores of images, clips or "
+            "edits for their sizes: remove it"
+        )
     return columns
 
 

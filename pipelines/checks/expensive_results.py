@@ -10,14 +10,26 @@ from typing import Any
 
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.schema import digest
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord, describe, load_operators, runs_with_settings
+from nextscale.infra.tables.records import (
+    TableRecord,
+    describe,
+    load_operators,
+    load_record,
+    runs_with_settings,
+)
 from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.operators.web.download_images import DownloadImages
+from nextscale.pipelines.decisions.balance import VERSION, Balance, count_uses
+from nextscale.pipelines.decisions.decide import BALANCE_VERSION, Decision
+from nextscale.pipelines.decisions.waivers import BALANCE_SPEC
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison
+from nextscale.pipelines.summary.funnel import packs_of
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +42,8 @@ CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOC
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
     """Raise ConfirmationError if the run would repeat many downloads or much GPU time.
+
+    It is also raised if an upgrade selects other samples. This precedes any change of the format.
 
     Args:
         storage: The workspace, which records what earlier runs have cost.
@@ -63,11 +77,54 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
         repeated_work.append(f"up to {clock(gpu_s)} hours of GPU time")
     if repeated_work and num_answers:  # A confirmation also covers the later questions.
         repeated_work.append(f"perhaps the answers of a model for up to {num_answers:,} samples")
+    problems = list(_describe_new_selections(storage, outdated))
+    other_fix = "stay with your earlier version" if problems else "undo the change"
     if repeated_work:
-        raise ConfirmationError(
+        problems.append(
             f"the parameters or operators of {', '.join(changed)} have changed, so the run would "
             f"repeat {' and '.join(repeated_work)}"
         )
+    if problems:
+        raise ConfirmationError(". Also, ".join(problems), other_fix)
+
+
+def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -> Iterator[str]:
+    """Yield what it costs if an upgrade resamples a dataset that has paid answers or packs."""
+    tables = [comparison.table for comparison in outdated]
+    phases = (table for table in tables if isinstance(table, PhaseSpec))
+    asks_model = any(operator.asks_model for phase in phases for operator in phase.operators)
+    decisions = (table for table in tables if isinstance(table, Decision))
+    for dataset, settings in {
+        item.dataset: item.config.balance for item in decisions if item.config.balance
+    }.items():
+        old = load_record(storage, Tables.DECISIONS.of(dataset))
+        if old is None or not _selects_otherwise(storage, old, settings):
+            continue
+        effects = ["pay for the captions of newly selected samples"] if asks_model else []
+        effects += ["change the packs"] if packs_of(storage, dataset) else []
+        if effects:
+            yield (
+                f"this version of nextscale resamples {dataset} differently, so the run would "
+                f"{' and '.join(effects)}"
+            )
+
+
+def _selects_otherwise(storage: Storage, old: TableRecord, settings: Balance) -> bool:
+    """Return whether decisions are from an earlier resampling, and either version has an effect."""
+    # The earliest versions only show their resampling by the stored quotas.
+    had_balance = BALANCE_SPEC in old.metadata or old.metadata["cuts"].get("quota")
+    if not had_balance or not old.parts or old.metadata.get(BALANCE_VERSION) == VERSION:
+        return False
+    with databases.borrow(storage) as con:
+        topics = con.execute(f"""
+            SELECT topic, count(*), bool_or(repeats <> 1) FROM {scan(storage, old)}
+            WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:'))
+            GROUP BY topic
+        """).fetchall()
+    all_rows = {topic: count for topic, count, _ in topics}
+    level_rows = old.metadata.get("topic_rows", all_rows)
+    is_resampled = any(count_uses(settings, rows) != rows for rows in (all_rows, level_rows))
+    return is_resampled or any(was_resampled for *_, was_resampled in topics)
 
 
 def _has_new_keys(comparison: Comparison) -> bool:

@@ -17,7 +17,7 @@ from nextscale.infra.draws import Purpose, derive_seed
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.schema import CONTENT_HASHES
 from nextscale.infra.sql import databases
-from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_store import Row
@@ -40,10 +40,6 @@ from nextscale.pipelines.checks.expensive_results import (
     count_gpu_s,
     describe_upgrade,
 )
-from nextscale.pipelines.decisions import balance
-from nextscale.pipelines.decisions.decide import BALANCE_VERSION, Decision, prepare_cuts
-from nextscale.pipelines.decisions.quota import read_topic_rows
-from nextscale.pipelines.decisions.waivers import BALANCE_SPEC
 from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.progress import clock
@@ -54,7 +50,6 @@ from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_reader import split_batches
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.inputs import SampleInput
-from nextscale.pipelines.summary.funnel import packs_of
 
 MAX_ROWS = 2_000
 MAX_PARTS = 32
@@ -72,50 +67,12 @@ def protect_paid_results(recipe: Recipe, table: Table) -> None:
 
     The inputs of the table must be up to date.
     """
-    if isinstance(table, Decision):
-        _protect_selection(recipe, table)
     if not isinstance(table, Phase):
         return
     if isinstance(table.input, SampleInput) and table.input.hashes_contents:
         _protect_renamed_samples(recipe, table)
     if any(operator.asks_model for operator in table.operators):
         _protect_answers(recipe.storage, table)
-
-
-def _protect_selection(recipe: Recipe, decision: Decision) -> None:
-    """Raise ConfirmationError if an upgrade resamples a dataset that has answers or packs."""
-    storage = recipe.storage
-    old = load_record(storage, Tables.DECISIONS.of(decision.dataset))
-    if old is None or decision.config.balance is None:
-        return
-    # The earliest versions only show their resampling by the stored quotas.
-    had_balance = BALANCE_SPEC in old.metadata or old.metadata["cuts"].get("quota")
-    if not had_balance or old.metadata.get(BALANCE_VERSION) == balance.VERSION:
-        return
-    effects = []
-    if any(operator.asks_model for operator in recipe.endpoints):
-        effects.append("pay for the captions of samples that it selects now")
-    if packs_of(storage, decision.dataset):
-        effects.append("change the packs")
-    if effects and _resamples(storage, decision, old):
-        raise ConfirmationError(
-            f"this version of nextscale resamples {decision.dataset} differently, so the run would "
-            f"{' and '.join(effects)}",
-            "stay with your earlier version",
-        )
-
-
-def _resamples(storage: Storage, decision: Decision, old: TableRecord) -> bool:
-    """Return whether a table or its ``old`` version uses any passing sample other than once."""
-    with databases.borrow(storage, *databases.machine_limits()) as con:
-        was_resampled = "repeats > 1 OR starts_with(reason, 'balance:')"
-        if (
-            old.parts
-            and con.sql(f"FROM {scan(storage, old)} WHERE {was_resampled} LIMIT 1").fetchall()
-        ):
-            return True
-        prepare_cuts(con, storage, decision)
-        return read_topic_rows(con) != read_topic_rows(con, "num_uses")
 
 
 def _protect_answers(storage: Storage, phase: Phase) -> None:

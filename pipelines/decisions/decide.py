@@ -67,7 +67,13 @@ from nextscale.pipelines.decisions.quota import (
 from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
 from nextscale.pipelines.decisions.rules import Rule, check_rule, check_topic, failure_sql
 from nextscale.pipelines.decisions.values import VERSION, value_sql
-from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, NUM_WAIVED, WAIVED, Waivers
+from nextscale.pipelines.decisions.waivers import (
+    BALANCE_SPEC,
+    HAS_WHERE,
+    NUM_WAIVED,
+    WAIVED,
+    Waivers,
+)
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table
@@ -82,7 +88,6 @@ ROWS_PER_TASK = 50_000  # A task gets no further part once it has this many rows
 MAX_PARTS_PER_TASK = 16  # Many tiny parts still spread over several workers.
 TOO_SMALL = "too_small_for_level"  # The reason for the images that a selection cannot use.
 BALANCE_VERSION = "balance_version"  # The metadata key of `balance.VERSION`.
-HAS_WHERE = "has_where"  # The metadata key for whether a selection has rules of its own.
 OWN_FINGERPRINT = "own_fingerprint"  # The metadata key of `Decision.own_fingerprint`.
 
 T = TypeVar("T")
@@ -178,6 +183,7 @@ class Decision(Table):
     usability: Usability = Usability()
     selection: Selection | None = None
     waivers: Waivers = Waivers()
+    held: Cuts | None = None  # The result of `load_held_cuts`, with which a selection must agree.
 
     @property
     def table(self) -> str:
@@ -230,6 +236,9 @@ class Decision(Table):
         """Return whether the table keeps earlier cut-offs or packed samples, but should not."""
         if self.selection and old.metadata.get(NUM_WAIVED) and self.waivers.packs is None:
             return True
+        quantiles = old.metadata["cuts"]["quantiles"]
+        if any(quantiles.get(name) != rows for name, rows in (self.held or {}).items()):
+            return True
         return bool(old.metadata["cuts"]["held"]) and not self.config.hold_cuts
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
@@ -242,7 +251,7 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     config = decision.config
     old = load_record(storage, table)
     started_s = time.time()
-    held = _load_held_cuts(storage, decision)
+    held = load_held_cuts(storage, decision)
     parts = tuple(_without_unused_duplicates(part, decision) for part in decision.parts)
     decision_of_parts = replace(decision, parts=parts)
 
@@ -270,6 +279,12 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
 def _note_missing_topics(settings: Balance, topics: Collection[str], table: str) -> None:
     """Log the topics that the settings name, but that no counted row has."""
     is_selection = Tables.COMPONENT_DECISIONS.includes(table)
+    if not topics and not is_selection:
+        large = f" that reaches level {settings.level}" if settings.level else ""
+        logger.warning(
+            f"  note: no kept row of {table}{large} has a value for `{settings.by}`, so no topic "
+            "is balanced: check decide.balance"
+        )
     for topic in settings.named_topics:
         # A banned topic may only be a typo, which the dataset's own decisions report.
         if topic in topics or (is_selection and settings.bans(topic)):
@@ -279,7 +294,7 @@ def _note_missing_topics(settings: Balance, topics: Collection[str], table: str)
         )
 
 
-def _load_held_cuts(storage: Storage, decision: Decision) -> Cuts | None:
+def load_held_cuts(storage: Storage, decision: Decision) -> Cuts | None:
     """Return the dataset's earlier cut-offs, if `hold_cuts` is set and its rules are the same."""
     if not decision.config.hold_cuts:
         return None

@@ -156,7 +156,10 @@ def count_stratum_uses(
     if level:
         counted = _select_level(counted, level)
         level_uses = count_uses(balance, _count_topics(counted))
-        uses = {topic: min(count, uses[topic]) for topic, count in level_uses.items()}
+        for topic, count in level_uses.items():
+            # The topics that `target` does not name share its rest, and must be able to fill it.
+            is_limited = not balance.target or topic in balance.target
+            uses[topic] = min(count, uses[topic]) if is_limited else count
 
     by_topic: dict[str, dict[Stratum, int]] = defaultdict(dict)
     for stratum, count in counted.items():

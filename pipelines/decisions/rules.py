@@ -159,8 +159,12 @@ def check_topic(expression: str, columns: pa.Schema, place: str) -> None:
     """Raise ConfigError unless an untrusted SQL expression gives each row one text."""
     sql_type = check_expression(expression, columns, place)
     if sql_type != "VARCHAR":
-        fix = f": choose one label, as in `{expression}[1]`" if sql_type.endswith("[]") else ""
-        raise ConfigError(f"{place}: `{expression}` is {sql_type}, expected text{fix}")
+        fix = f"use `({expression})::VARCHAR`"
+        if sql_type.endswith("[]"):
+            fix = f"choose one label, as in `{expression}[1]`"
+        elif sql_type == "JSON":
+            fix = "read the last field with `->>`"
+        raise ConfigError(f"{place}: `{expression}` is {sql_type}, expected text: {fix}")
 
 
 def check_expression(expression: str, columns: pa.Schema, place: str) -> str:

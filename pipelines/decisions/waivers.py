@@ -4,7 +4,7 @@ The quotas move when a dataset grows, and other outputs balance other rows. Such
 they pass all rules, and their topic is not banned. They do not count towards any quota.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 import duckdb
@@ -23,8 +23,11 @@ BALANCE_SPEC = "balance_spec"
 """The metadata key of decisions and packs for the hash of their settings of resampling."""
 NUM_WAIVED = "num_waived"
 """The metadata key of decisions for the number of samples with the reason `WAIVED`."""
-_SCHEMA = pa.schema({"sample_id": pa.string(), "min_repeats": pa.int32()})
-NO_WAIVERS = _SCHEMA.empty_table()
+PACK_REPEATS = "pack_repeats"
+"""The metadata key of packs for the factor by which they have multiplied all repeats."""
+HAS_WHERE = "has_where"
+"""The metadata key of a selection for whether it has rules of its own."""
+WAIVERS = pa.schema({"sample_id": pa.string(), "min_repeats": pa.int32()})
 
 
 @dataclass(frozen=True)
@@ -33,7 +36,6 @@ class Waivers:
 
     selections: tuple[TableRecord, ...] = ()  # Their samples are kept, but get no repeat.
     packs: TableRecord | None = None  # Their samples keep their packed repeats.
-    pack_repeats: int = 1  # The setting `pack.repeats`, by which the packs have multiplied them.
 
     def create(
         self, con: duckdb.DuckDBPyConnection, storage: Storage, parts: Sequence[ScoredPart]
@@ -44,7 +46,7 @@ class Waivers:
         """
         queries = self._list_queries(storage)
         if not queries or not parts:
-            return lambda number: NO_WAIVERS
+            return lambda number: WAIVERS.empty_table()
 
         # The samples may have moved to other parts since the lists were written.
         samples = [part.place.samples.path(part.place.part) for part in parts]
@@ -60,7 +62,7 @@ class Waivers:
 
         def read_part(number: int) -> pa.Table:
             query = f"SELECT * EXCLUDE (part) FROM all_waivers WHERE part = {number} ORDER BY 1"
-            return con.sql(query).to_arrow_table().cast(_SCHEMA)
+            return con.sql(query).to_arrow_table().cast(WAIVERS)
 
         return read_part
 
@@ -78,23 +80,37 @@ class Waivers:
             for folder in folders
             for path in own_parquet_files(storage, f"{folder}/{PACKED_VERSIONS}")
         ]
-        if packed:
+        if self.packs and packed:
             # A repeat without a version is being removed.
             queries.append(f"""
                 SELECT unnest(sample_ids) AS sample_id,
-                    repeat // {self.pack_repeats} + 1 AS min_repeats
+                    repeat // {int(self.packs.metadata[PACK_REPEATS])} + 1 AS min_repeats
                 FROM {scan_files(storage, packed, by_name=True)} WHERE version IS NOT NULL
             """)
         return queries
 
 
-def find_selections(storage: Storage, dataset: str, balance_spec: str) -> tuple[TableRecord, ...]:
-    """Return the stored selections from a dataset that have these settings of resampling."""
+def find_selections(
+    storage: Storage, dataset: str, balance_spec: str, current: Collection[str] = ()
+) -> tuple[TableRecord, ...]:
+    """Return the stored selections from a dataset that have these settings of resampling.
+
+    One with rules of its own may need many further samples. It only counts while packs use it, or
+    if its name is among the ``current`` ones.
+    """
     kind = Tables.COMPONENT_DECISIONS
     records = (load_record(storage, kind.of(name)) for name in storage.names(kind))
-    return tuple(
+    selections = [
         record
         for record in filter(None, records)
         if record.metadata.get("dataset") == dataset
         and record.metadata.get(BALANCE_SPEC) == balance_spec
+    ]
+    used = {kind.of(name) for name in current}
+    if any(record.metadata[HAS_WHERE] for record in selections):
+        for name in storage.names(Tables.PACKS):
+            packs = load_record(storage, Tables.PACKS.of(name))
+            used.update(packs.inputs if packs else ())
+    return tuple(
+        record for record in selections if record.table in used or not record.metadata[HAS_WHERE]
     )

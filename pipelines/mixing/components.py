@@ -1,5 +1,6 @@
 """The stages of a mixture: from the DAGs of its datasets to packs with all of them."""
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -47,8 +48,10 @@ from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction
 from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.summary.rejections import count_documents, has_kept_samples
+from nextscale.pipelines.summary.rejections import count_documents, describe_skew, has_kept_samples
 from nextscale.pipelines.summary.subset import save_summary
+
+logger = logging.getLogger(__name__)
 
 Documents = dict[str, TableRecord]
 """The documents from which each table of tokens is computed, by its `Recipe.tokens_name`."""
@@ -144,7 +147,8 @@ def tokenize_and_pack(
                 for component in _with_prefixes(mixture, components, fractions)
                 if component.prefix and recipes[component.name].tokens_name == tokens_name
             ]
-            documents = documents | _tokenize(recipe, needing, yes=yes)
+            selections = _list_selections(mixture, recipes, recipe.dataset)
+            documents = documents | _tokenize(recipe, needing, selections, yes=yes)
         components = select(documents)
         try:
             result = _pack(mixture, _with_prefixes(mixture, components, fractions), recipes)
@@ -169,7 +173,7 @@ def _summarize(recipes: Iterable[Recipe], documents: Documents) -> None:
 def _tokenize(
     recipe: Recipe,
     components: Sequence[PackComponent] | None,
-    selections: Sequence[Selection] = (),
+    selections: Sequence[Selection],
     *,
     yes: bool,
 ) -> Documents:
@@ -296,6 +300,11 @@ def _pack(
     else:  # Earlier validation packs may contain documents that are now trained on.
         hide_table(storage, f"{table.table}-validation")
     write_mix(storage, table, held_out_packs)
+    for component in components:
+        recipe = recipes.get(component.name)
+        if recipe and recipe.decide.balance:
+            for warning in describe_skew(recipe.decide.balance, *component.where):
+                logger.warning(warning)
 
     removals = {
         component.name: count_removals(storage, component, index, packs, table.exclude)

@@ -34,6 +34,11 @@ def check_names(mixture: Mixture, tokens: Mapping[str, str]) -> None:
             f"name {mixture.name} is the name of a tokens table, whose packs the mixture would "
             "replace: choose another name"
         )
+    for component in mixture.components:
+        if f"{mixture.name}-{component.name}" in tokens.values():
+            raise ConfigError(
+                f"{mixture.name}-{component.name} also names tokens: rename the component"
+            )
     if mixture.name.endswith("-validation"):
         raise ConfigError(
             f"name {mixture.name} is reserved for validation packs: choose another name"

@@ -14,6 +14,7 @@ from nextscale.operators.pairs.edit_types import EditTypes
 from nextscale.operators.pairs.pair_changes import PairChanges
 from nextscale.operators.pairs.pair_probe import PairProbe
 from nextscale.operators.vlm.generate_edits import GenerateEdits
+from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import (
     Downloads,
@@ -100,6 +101,11 @@ class PairRecipe(Recipe):
     @property
     def level(self) -> int:
         return self.documents.level
+
+    @property
+    def usability(self) -> Usability:
+        # The scores `width` and `height` are those of the output.
+        return Usability(max_cropped=self.documents.max_cropped if self.scores else None)
 
     @property
     def aligns_edits(self) -> bool:

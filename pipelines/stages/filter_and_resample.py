@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.pipelines.decisions.decide import Decide, Decision, Selection
+from nextscale.pipelines.decisions.decide import Decide, Decision, Selection, load_held_cuts
 from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, Waivers, find_selections
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Curated, Run, Scored
@@ -23,7 +23,9 @@ def filter_and_resample(run: Run[Recipe], scored: Scored) -> Curated:
     recipe = run.recipe
     decision = Decision(recipe.dataset, scored.parts, recipe.decide, usability=recipe.usability)
 
-    for_packs = replace(decision, stage="component_decisions")
+    for_packs = replace(
+        decision, stage="component_decisions", held=load_held_cuts(recipe.storage, decision)
+    )
     if recipe.has_selection:
         own = Selection(recipe.tokens_name, recipe.level or 0, sizes=recipe.image_sizes)
         run.update(replace(for_packs, selection=own, waivers=_waive_packed(recipe)))
@@ -32,11 +34,12 @@ def filter_and_resample(run: Run[Recipe], scored: Scored) -> Curated:
             run.update(replace(for_packs, selection=selection))
         else:
             conditions = Selection(selection.name, rules=selection.rules)
-            run.update(replace(for_packs, config=Decide(), selection=conditions))
+            run.update(replace(for_packs, config=Decide(), selection=conditions, held=None))
 
     balance_spec = recipe.decide.balance_spec
     if balance_spec is not None:
-        selections = find_selections(recipe.storage, recipe.dataset, balance_spec)
+        names = [selection.name for selection in run.selections]
+        selections = find_selections(recipe.storage, recipe.dataset, balance_spec, names)
         decision = replace(decision, waivers=Waivers(selections))
     return Curated(**vars(scored), decisions=run.update(decision))
 
@@ -55,7 +58,7 @@ def _waive_packed(recipe: Recipe) -> Waivers:
     packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
     is_appending = recipe.pack.mode == "append" and recipe.pack.outdated in ("stop", "keep")
     if packs and is_appending and packs.metadata.get(BALANCE_SPEC) == recipe.decide.balance_spec:
-        return Waivers(packs=packs, pack_repeats=recipe.pack.repeats)
+        return Waivers(packs=packs)
     return Waivers()
 
 

@@ -18,15 +18,18 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.vlm.answer_watch import suggest_fix
 from nextscale.operators.vlm.endpoint import is_transient
 from nextscale.pipelines.decisions import snapshot
-from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT
+from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.thresholds import thresholds
-from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, find_selections
+from nextscale.pipelines.decisions.waivers import (
+    HAS_WHERE,
+    NUM_WAIVED,
+)
 from nextscale.pipelines.engine.progress import format_duration
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.images import USELESS_CAPTION_RULE
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.summary.counts import NOT_PACKED, lost_sql, outcome_tables
+from nextscale.pipelines.summary.counts import NOT_PACKED
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.summary.footage import Footage, sum_footage
 from nextscale.pipelines.summary.funnel import funnel, lost_later
@@ -140,7 +143,8 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     footage = sum_footage(recipe, subset)
     reasons = _footage_lines(footage, subset) if footage else _reason_lines(recipe, steps)
     lines[0] = "\n  ".join([lines[0], *reasons, *_balance_lines(recipe, subset)])
-    lines += islice(_skew_warnings(recipe), 1)
+    if recipe.decide.balance:
+        lines += describe_skew(recipe.decide.balance, *_load_resampled(recipe))
     lines += _not_packed_lines(recipe, steps)
     lines += _retry_lines(recipe, steps)
     lines += _answer_lines(recipe, subset)
@@ -287,7 +291,7 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
         return
     table = Tables.DECISIONS.of(recipe.dataset)
     before = load_existing(recipe.storage, table).metadata.get("topic_rows")
-    lost = lost_sql(subset.storage, outcome_tables(subset.storage, recipe.dataset))
+    lost = lost_later(subset.storage, recipe.dataset)
     with databases.borrow(subset.storage) as con:
         [(num_passed, num_dropped, new_topic, new_share)] = con.execute(f"""
             SELECT sum(passed), sum(dropped), first(topic ORDER BY uses DESC, passed DESC, topic),
@@ -307,14 +311,13 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
             f"The largest topic has {before[topic] / sum(before.values()):.1%} before ({topic}), "
             f"and {new_share:.1%} after ({new_topic}){_estimated(subset)}"
         )
-    for record in _load_selections(recipe):
+    num_waived = load_existing(recipe.storage, table).metadata.get(NUM_WAIVED)
+    if num_waived:
+        yield f"{num_waived:,} of these still count as kept, because packs use them"
+    for record in _load_resampled(recipe):
         uses = Counter(record.metadata["topic_uses"])
         rows = Counter(record.metadata["topic_rows"])
-        if (
-            record.table == Tables.COMPONENT_DECISIONS.of(recipe.tokens_name)
-            and rows != before
-            and uses.total()
-        ):
+        if record.table != table and rows != before and uses.total():
             yield (
                 f"the packs resample the {rows.total():,} samples that reach level {recipe.level}, "
                 f"and use {uses.total():,}. The largest topic has "
@@ -322,46 +325,43 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
             )
 
 
-def _load_selections(recipe: Recipe) -> list[TableRecord]:
-    """Return a resampled dataset's decisions, and then the selections that are as new as they."""
-    decisions = load_existing(recipe.storage, Tables.DECISIONS.of(recipe.dataset))
-    if OWN_FINGERPRINT not in decisions.metadata:
-        return []
-    selections = find_selections(recipe.storage, recipe.dataset, decisions.metadata[BALANCE_SPEC])
-    return [
-        record
-        for record in (decisions, *selections)
-        if record.metadata[OWN_FINGERPRINT] == decisions.metadata[OWN_FINGERPRINT]
-        and "topic_uses" in record.metadata
-    ]
+def _load_resampled(recipe: Recipe) -> list[TableRecord]:
+    """Return a resampled dataset's decisions, and then the selection of the recipe's packs."""
+    tables = [Tables.DECISIONS.of(recipe.dataset)]
+    tables += [Tables.COMPONENT_DECISIONS.of(recipe.tokens_name)] if recipe.has_selection else []
+    records = (load_record(recipe.storage, table) for table in tables)
+    return [record for record in records if record and "topic_uses" in record.metadata]
 
 
-def _skew_warnings(recipe: Recipe) -> Iterator[str]:
-    """Yield a warning for each output in which resampling leaves a topic with more than half."""
-    balance = recipe.decide.balance
-    if balance is None or balance.target:
-        return
-    for record in _load_selections(recipe):
-        uses = Counter(record.metadata["topic_uses"])
-        if 2 * max(uses.values(), default=0) <= uses.total():
-            continue
-        [(topic, num_uses)] = uses.most_common(1)
-        num_others = uses.total() - num_uses
-        is_dataset = Tables.DECISIONS.includes(record.table)
-        without_share = "" if balance.share is None else "decide.balance.share=null "
-        fix = f"set {without_share}decide.balance.cap={num_others}"
-        if is_dataset and not (balance.keep_rates or balance.temperature or balance.cap):
-            share = Decimal(2 * num_others) / sum(record.metadata["topic_rows"].values())
-            fix = f"set decide.balance.share={Context(2, ROUND_DOWN).plus(share):f}"
-        fix = (
-            f"to reduce it to half, {fix}"
-            if num_others
-            else "set decide.balance.by to finer topics"
+def describe_skew(balance: Balance, *decisions: TableRecord) -> Iterator[str]:
+    """Yield a warning for the first table in which resampling leaves a topic with over half."""
+    for record in () if balance.target else decisions:
+        uses = Counter(record.metadata.get("topic_uses", {}))
+        if 2 * max(uses.values(), default=0) > uses.total():
+            [(topic, num_uses)] = uses.most_common(1)
+            yield (
+                f"warning: after resampling, the topic {topic} still has "
+                f"{num_uses / uses.total():.1%} of {parse_table(record.table).name}: "
+                f"{_suggest_balance(balance, record, uses.total() - num_uses)}"
+            )
+            return
+
+
+def _suggest_balance(balance: Balance, record: TableRecord, num_others: int) -> str:
+    """Return the setting that reduces the largest topic to the ``num_others`` uses of the rest."""
+    if not num_others:
+        return "set decide.balance.by to finer topics"
+    has_own_method = balance.keep_rates or balance.temperature or balance.cap
+    if Tables.DECISIONS.includes(record.table) and not has_own_method:
+        share = Decimal(2 * num_others) / sum(record.metadata["topic_rows"].values())
+        return (
+            f"to reduce it to half, set decide.balance.share={Context(2, ROUND_DOWN).plus(share):f}"
         )
-        yield (
-            f"warning: after resampling, the topic {topic} still has {num_uses / uses.total():.1%} "
-            f"of {parse_table(record.table).name}: {fix}"
-        )
+    without_share = "" if balance.share is None else "decide.balance.share=null "
+    setting = f"set {without_share}decide.balance.cap={num_others}"
+    if record.metadata[HAS_WHERE]:
+        return f"select more samples of the others, or for all outputs {setting}"
+    return f"to reduce it to half, {setting}"
 
 
 def _looser_limits(rule: Rule) -> list[str]:

@@ -23,7 +23,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.measures import COUNT_COLUMNS, count_rows
 from nextscale.packing.strategies import CostRange, Packing, budget_range
-from nextscale.pipelines.decisions.decide import HAS_WHERE
+from nextscale.pipelines.decisions.waivers import HAS_WHERE
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.stages.pack.blocks import (
     Block,

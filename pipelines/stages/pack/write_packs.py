@@ -24,7 +24,7 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.index import top_file
 from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
-from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, NUM_WAIVED
+from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, NUM_WAIVED, PACK_REPEATS
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.stages.pack.dataset_card import (
@@ -90,6 +90,7 @@ class PackTable(PackPhase, Table):
             "num_outdated": num_outdated,
             "num_displaced": selected.get(NUM_WAIVED, 0),
             "num_purges": prepared.num_purges,
+            PACK_REPEATS: self.components[0].repeats,
             BALANCE_SPEC: selected.get(BALANCE_SPEC),
         }
         metadata.pop(records.LACKS_ROWS, None)

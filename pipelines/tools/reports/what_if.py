@@ -25,7 +25,7 @@ from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_
 from nextscale.pipelines.decisions.quota import read_topic_rows
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
-from nextscale.pipelines.decisions.waivers import NO_WAIVERS
+from nextscale.pipelines.decisions.waivers import WAIVERS
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary import funnel
 from nextscale.pipelines.summary.counts import REASON
@@ -131,7 +131,7 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
     # This stores the cut-offs of `top` rules and balancing in `con`, and returns SQL for each rule.
     decision = decided.with_config(config)
     rejection_sql = prepare_cuts(con, decided.storage, decision)
-    con.register("waivers", NO_WAIVERS)
+    con.register("waivers", WAIVERS.empty_table())
     outcome = RuleCounts()
     for part in decided.parts:
         decisions = decisions_sql(decided.storage, replace(decision, parts=(part,)), rejection_sql)

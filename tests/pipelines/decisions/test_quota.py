@@ -32,7 +32,7 @@ BALANCES = st.sampled_from(
         Balance(cap=30),
         Balance(share=0.4),
         Balance(temperature=3),
-        Balance(target={"people": 0.2, "food": 0.5}, max_repeats=3),
+        Balance(target={"people": 0.2, "food": 0.5, "cars": 0.3}, max_repeats=3),
     ]
 )
 
@@ -57,6 +57,13 @@ def test_each_level_is_balanced_within_the_selection_from_all_rows(counts, balan
         assert sum_topics(uses) == wanted & sum_topics(all_uses)
         # Within a stratum, both take the lowest draws, so no further row needs a caption.
         assert all(min(uses[stratum], usable[stratum]) <= all_uses[stratum] for stratum in usable)
+
+
+def test_the_unnamed_topics_of_a_target_fill_their_share_at_each_level() -> None:
+    people, cars, icons = Stratum("people", 256, ""), Stratum("cars", 256, ""), Stratum("i", 64, "")
+    counts = {people: 10, cars: 10, icons: 90}
+    uses = count_stratum_uses(Balance(target={"people": 0.5}), counts, 256)
+    assert uses == {people: 10, cars: 10}
 
 
 def select_rows(balance: Balance, rows: list[dict]) -> list[str]:

@@ -1,6 +1,7 @@
 """Each output is balanced over the samples that it can use, and all outputs share their work."""
 
 import json
+import shutil
 from collections import Counter
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.mixture import MixtureComponent
 from tests.answers import CountingServer
 from tests.pipelines.mix_audit import project
-from tests.pipelines.projects import command, select
+from tests.pipelines.projects import command, save_image, save_recipe, save_rows, select
 from tests.pipelines.topic_pool import (
     BALANCE,
     BEAUTY,
@@ -122,6 +123,52 @@ def test_a_condition_is_balanced_without_changing_other_outputs(server, encoded)
     assert exported_subjects().total() == len(packed_keys("pool-64"))
     assert "rows in" not in command("pack", "best.yaml").partition("recaption")[2]
     assert (server.take_count(), sum(encoded)) == (0, 5 * 10 + len(waived))
+
+    for name in ("best", "best-validation"):
+        shutil.rmtree(Path("workspace/packs", name))
+    command("curate", "pool.yaml")
+    assert len(select(KEPT)) == 5 * 10
+
+
+@pytest.mark.usefixtures("without_summaries")
+def test_a_mixture_follows_when_the_held_cut_offs_are_computed_again() -> None:
+    add_images("0", {"people": 4}, beauty=6)
+    write_recipe(rules=[{"name": "best", "top": 0.5, "by": BEAUTY}])
+    recipe = json.loads(Path("pool.yaml").read_text())
+    recipe["decide"]["hold_cuts"] = True
+    Path("pool.yaml").write_text(json.dumps(recipe))
+    command("pack", write_mixture("all"))
+    add_images("1", {"people": 4})
+    command("pack", "all.yaml")
+    assert len(packed_keys("all")) == 2
+    command("curate", "pool.yaml", "decide.hold_cuts=false")
+    command("pack", "all.yaml")
+    assert len(packed_keys("all")) == 4
+
+
+def test_a_level_is_refused_without_sizes() -> None:
+    add_images("0", {"people": 1})
+    recipe = write_recipe(BALANCE | {"level": 64})
+    assert "decide.balance.level" in command("curate", recipe, "scores=[]", status=2)
+
+
+@pytest.mark.usefixtures("without_summaries")
+def test_edits_are_balanced_over_those_that_reach_the_level() -> None:
+    rows = []
+    for number in range(12):
+        side = 32 if 4 <= number < 10 else 64
+        for name, seed in (("in", number), ("out", 100 + number)):
+            save_image(f"edits/{name}{number}.png", seed, side)
+        files = {"in": f"in{number}.png", "out": f"out{number}.png"}
+        rows.append(files | {"do": "Change it.", "subject": "food" if number < 4 else "people"})
+    save_rows("edits/rows.jsonl", rows)
+    source = {"columns": {"images": ["in", "out"], "instruction": "do"}}
+    decide = {"balance": BALANCE | {"cap": 2}}
+    command("curate", save_recipe("edits", "pairs", source, media="pair", decide=decide))
+    assert (
+        select("SELECT topic FROM results WHERE doc_id IS NOT NULL")
+        == ["food"] * 2 + ["people"] * 2
+    )
 
 
 @pytest.mark.usefixtures("without_summaries")

@@ -187,6 +187,9 @@ def _shorten_ids(cuts: list[list[Any]], removal: Removal) -> list[list[Any]]:
     """Truncate the ids of removed samples in rule cut-offs, each of which ends with a sample id."""
     shortened = []
     for *values, sample_id in cuts:
+        has_group = len(values) > 1
+        if has_group and sample_id in removal.samples:
+            continue  # The group may name a person. A run ranks its other samples again.
         # The id only breaks ties between equal scores, for which a short prefix is enough.
         tie_breaker = sample_id[:4] if sample_id in removal.samples else sample_id
         shortened.append([*values, tie_breaker])

@@ -1,7 +1,7 @@
 """The moving quotas of resampling never stop `pack`, but all else reaches the displaced samples."""
 
-import json
 import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -103,6 +103,16 @@ def test_fewer_repeats_after_growth_do_not_stop_pack() -> None:
 
 
 @pytest.mark.usefixtures("without_summaries")
+def test_a_waiver_does_not_multiply_the_repeats_of_the_packs() -> None:
+    add_images("0", {"people": 2, "food": 2})
+    command("pack", write_recipe(), "pack.repeats=3")
+    add_images("1", {"cars": 2})
+    command("curate", "pool.yaml")
+    command("pack", "pool.yaml", "pack.repeats=3")
+    assert list(Counter(packed_ids()).values()) == [3] * 6
+
+
+@pytest.mark.usefixtures("without_summaries")
 def test_displaced_documents_survive_a_compaction_and_a_mixture(displaced) -> None:
     command("workspace", "compact", "pool.yaml")
     add_images("2", {"people": 5})
@@ -157,14 +167,15 @@ def test_the_mix_has_todays_topics_and_the_recipes_shares() -> None:
 @pytest.mark.usefixtures("without_summaries")
 def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
     add_images("0", {"people": 8, "Zelda": 1})
-    command("pack", write_recipe(rules=[{"name": "all", "keep": "true"}]), "pack.repeats=2")
+    best = {"name": "all", "top": 1, "by": "width", "within": BALANCE["by"]}
+    command("pack", write_recipe(rules=[best]), "pack.repeats=2")
     assert "Zelda" in Path(PACKS, "_mix.json").read_text()
     command("forget", "pool.yaml", "--where", "metadata ->> 'subject' = 'Zelda'", "--yes")
     command("pack", "pool.yaml", "pack.repeats=2")
     files = (path for path in Path("workspace/packs").rglob("*") if path.is_file())
     assert not [path for path in files if b"Zelda" in path.read_bytes()]
-    for path in Path("workspace/decisions").rglob("*.json"):
-        assert "Zelda" not in json.loads(path.read_text())["metadata"].get("topic_rows", {})
+    for path in Path("workspace").glob("*decisions/**/*.json"):
+        assert "Zelda" not in path.read_text()
 
 
 @pytest.mark.usefixtures("without_summaries")
