@@ -36,6 +36,7 @@ GLOBAL_STEPS = {  # The keys are deduplication methods and kinds of tables.
     "semantic": StepCost(280, 17e6, power=1.5),  # This assumes embeddings of 768 dimensions.
     Tables.DECISIONS: StepCost(15),  # This includes the counts and the subset for reports.
     Tables.CAPTION_DECISIONS: StepCost(4),
+    Tables.COMPONENT_DECISIONS: StepCost(11),
     Tables.PACKS: StepCost(330),  # This covers planning, shuffling and writing the documents.
 }
 START_S = 0.2  # Each global step takes at least this time, however few rows it has.
@@ -46,6 +47,7 @@ PART_REQUESTS = 15  # Computing a part reads its input parts and writes the resu
 OTHER_PART_REQUESTS: dict[str, int] = {
     Tables.DECISIONS: 3,
     Tables.CAPTION_DECISIONS: 3,
+    Tables.COMPONENT_DECISIONS: 3,
     Tables.DOCUMENTS: 35,
     Tables.PACKS: 32,  # Each block is selected, and read again for its versions and its facts.
 }

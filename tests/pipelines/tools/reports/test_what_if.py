@@ -117,7 +117,7 @@ def test_predicted_counts_equal_the_counts_of_a_real_run(
     assert sorted(Path(curated.workspace).rglob("*")) == files
 
     # Apply the changed rules for real, and compare the results with the prediction.
-    record = decide(storage, Decision(dataset, snapshot.parts, config, usable=snapshot.usable))
+    record = decide(storage, snapshot.with_config(config))
     steps = funnel(storage, dataset)
     # The prediction ends at the step "selected", so later steps are cut off.
     steps = steps[: [name for name, _ in steps].index("selected") + 1]

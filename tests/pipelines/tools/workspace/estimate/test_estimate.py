@@ -119,7 +119,8 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     # The output has one line per table, which starts with the table's name.
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     rows = {line[0]: line[1:] for line in lines}
-    tables = ["samples/photos", "scores/photos/heuristics", "decisions/photos", "captions/photos"]
+    tables = ["samples/photos", "scores/photos/heuristics", "component_decisions/photos-256"]
+    tables += ["decisions/photos", "captions/photos"]
     tables += ["documents/photos", "tokens/photos-256", "packs/photos-256"]
     assert [name for name in rows if "/" in name] == tables
     # The columns are rows and kept rows. Balancing caps the eight photos at six.
