@@ -10,7 +10,7 @@ changes:
         OR right(key, 2) = '00'
 variants:
   baseline: {}
-  resampled: {decide.balance: {by: caption, share: 0.294}}  # The default would keep all images.
+  resampled: {decide.balance: {by: caption, share: 0.294}}  # The default keeps almost all.
 tokens: 200_000
 seeds: 5
 measure: right_rare_class

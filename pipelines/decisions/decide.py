@@ -282,8 +282,8 @@ def _note_missing_topics(settings: Balance, topics: Collection[str], table: str)
     if not topics and not is_selection:
         large = f" that reaches level {settings.level}" if settings.level else ""
         logger.warning(
-            f"  note: no kept row of {table}{large} has a value for `{settings.by}`, so no topic "
-            "is balanced: check decide.balance"
+            f"  note: no usable row of {table}{large} has a value for `{settings.by}`, so "
+            "no topic is balanced: check decide.balance"
         )
     for topic in settings.named_topics:
         # A banned topic may only be a typo, which the dataset's own decisions report.

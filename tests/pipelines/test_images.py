@@ -194,7 +194,7 @@ def test_balancing_caps_each_format_across_two_sources(
     # Both sources have the 8 photographs, and the second has 5 more image files.
     assert counts == [(8 + 13, 8 + 13)]
     # The column `topic` has the value of `balance.by`, and each format reaches the cap of 3.
-    kept = con.execute("SELECT topic, count(*) FROM decisions WHERE repeats > 0 GROUP BY topic")
+    kept = con.execute("SELECT topic, count(*) FROM results WHERE status = 'kept' GROUP BY topic")
     assert dict(kept.fetchall()) == {"JPEG": 3, "PNG": 3}
 
 

@@ -24,6 +24,7 @@ from nextscale.pipelines.decisions.decide import (
 )
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided, rules
+from nextscale.pipelines.decisions.waivers import WAIVERS
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 
@@ -124,8 +125,9 @@ def test_the_snapshot_includes_duplicates_and_captions(curated: ImageRecipe) -> 
     # The SQL of each snapshot reproduces its stored table.
     with databases.borrow(storage) as con:
         for snapshot, record in ((scored, score_record), (captioned, caption_record)):
-            failures = prepare_cuts(con, storage, snapshot.parts, snapshot.config)
-            sql = decisions_sql(storage, snapshot.parts, snapshot.config, failures)
+            decision = snapshot.with_config(snapshot.config)
+            con.register("waivers", WAIVERS.empty_table())
+            sql = decisions_sql(storage, decision, prepare_cuts(con, storage, decision))
             rows = con.sql(f"SELECT * FROM ({sql}) ORDER BY sample_id").fetchall()
             table_scan = scan(storage, record)
             assert rows == con.sql(f"SELECT * FROM {table_scan} ORDER BY sample_id").fetchall()
