@@ -59,6 +59,7 @@ def parameters(model, tmp_path_factory):
     config = ViTConfig(num_hidden_layers=1, id2label={0: "safe", 1: "unsafe"}, **sizes)
     ViTForImageClassification(config).save_pretrained(folder)
     ViTImageProcessor(size={"height": 32, "width": 32}).save_pretrained(folder)
+    (folder / "good.json").write_text(json.dumps({"weights": [0.1] * 1280, "bias": 0}))
     answer = json.dumps({"reasons": "It fits.", "caption_correct": 5, "caption_complete": 4})
     with chat_server(lambda _: (200, completion(answer))) as url:
         yield {
@@ -71,7 +72,7 @@ def parameters(model, tmp_path_factory):
             "image_classifier": {"model": str(folder), "columns": {"unsafe": "unsafe"}},
             "judge": {"base_url": url, "model": "m", "prompt": "judge_caption.txt"},
             "inner_embeddings": {"model": {"model": model}},
-            "learned": {"name": "good"},
+            "learned": {"name": "good", "weights": str(folder / "good.json")},
             "motion": {"flow": {"method": "dis"}},
         }
 
