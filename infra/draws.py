@@ -18,6 +18,7 @@ class Purpose(Enum):
 
     # Paid answers, validation splits and appended packs depend on these, so they must never change.
     RESAMPLING = "resampling {seed} {id}"
+    SUBTOPIC_ORDER = "subtopic order {seed} {id}"
     VALIDATION_SPLIT = "6271{id}"
     CAPTION_STYLE = "{seed}{id}/{option}"
     CAPTION_CHOICE = "{seed}{id}/choice"

@@ -135,7 +135,9 @@ def test_the_demo_with_its_published_models_shows_every_stage(tmp_path):
         "SELECT key FROM captions JOIN samples USING (sample_id) "
         "WHERE dataset = 'demo' AND caption_model <> ''"
     )
-    assert {key for (key,) in connection.sql(rewritten).fetchall()} == USELESS_CAPTIONS.keys()
+    kept = connection.sql("SELECT key FROM results WHERE status = 'kept'").fetchall()
+    useless = [(key,) for key in sorted(USELESS_CAPTIONS) if (key,) in kept]
+    assert sorted(connection.sql(rewritten).fetchall()) == useless != []
     cropped = connection.sql("SELECT key FROM results WHERE reason = 'crop'").fetchall()
     assert cropped == [("brushes_crop.jpg",)]
 

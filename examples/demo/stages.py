@@ -97,7 +97,7 @@ def describe_captions(recipe: Recipe) -> Stage:
     )
     if not count:
         return Stage("recaptioning", "all images keep their captions")
-    result = f"{model} rewrites {count} captions that do not describe their image"
+    result = f"{model} rewrites the captions that do not describe their image: {count}"
     return Stage("recaptioning", result, recipe.storage.path(f"{IMAGES_REPORT}#recaptioning"))
 
 

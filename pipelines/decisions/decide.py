@@ -285,13 +285,14 @@ def _note_missing_topics(settings: Balance, topics: Collection[str], table: str)
             f"  note: no usable row of {table}{large} has a value for `{settings.by}`, so "
             "no topic is balanced: check decide.balance"
         )
-    for topic in settings.named_topics:
-        # A banned topic may only be a typo, which the dataset's own decisions report.
-        if topic in topics or (is_selection and settings.bans(topic)):
-            continue
-        logger.warning(
-            f"  note: decide.balance names the topic `{topic}`, which no usable row of {table} has"
-        )
+    # The dataset's own decisions report typos. A selection only reports shares that it lacks.
+    wanted = [topic for topic, share in settings.target.items() if share]
+    for topic in wanted if is_selection else settings.named_topics:
+        if topic not in topics:
+            logger.warning(
+                f"  note: decide.balance names the topic `{topic}`, which no usable row of "
+                f"{table} has"
+            )
 
 
 def load_held_cuts(storage: Storage, decision: Decision) -> Cuts | None:

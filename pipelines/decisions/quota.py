@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.draws import Purpose, uniform_sql
+from nextscale.infra.draws import Purpose, uniform, uniform_sql
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size
@@ -166,7 +166,7 @@ def count_stratum_uses(
         by_topic[stratum.topic][stratum] = count
     stratum_uses: dict[Stratum, int] = {}
     for topic, topic_counts in by_topic.items():
-        stratum_uses |= _spread_uses(uses[topic], topic_counts)
+        stratum_uses |= _spread_uses(uses[topic], topic_counts, balance.seed)
     return stratum_uses
 
 
@@ -181,12 +181,17 @@ def _count_topics(counts: Mapping[Stratum, int]) -> Counter[str]:
     return topic_rows
 
 
-def _spread_uses(num_uses: int, counts: Mapping[Stratum, int]) -> dict[Stratum, int]:
+def _spread_uses(num_uses: int, counts: Mapping[Stratum, int], seed: int) -> dict[Stratum, int]:
     """Spread a topic's uses over its strata. The repeats of two rows differ by at most 1."""
     repeats, num_more = divmod(num_uses, sum(counts.values()))
     uses = {}
     for level in sorted({stratum.level for stratum in counts}, reverse=True):
-        strata = {stratum.subtopic: stratum for stratum in counts if stratum.level == level}
+        # Names break ties in `divide`, so the alphabet would decide between equal subtopics.
+        strata = {
+            f"{uniform(Purpose.SUBTOPIC_ORDER, stratum.subtopic, seed)} {stratum.subtopic}": stratum
+            for stratum in counts
+            if stratum.level == level
+        }
         shares = divide(num_more, {name: counts[stratum] for name, stratum in strata.items()})
         num_more -= sum(shares.values())
         for name, stratum in strata.items():

@@ -66,6 +66,12 @@ def test_the_unnamed_topics_of_a_target_fill_their_share_at_each_level() -> None
     assert uses == {people: 10, cars: 10}
 
 
+def test_the_seed_decides_between_equal_subtopics() -> None:
+    counts = {Stratum("animal", 256, name): 1 for name in ("bear", "cat", "dog")}
+    all_uses = (count_stratum_uses(Balance(cap=1, seed=seed), counts) for seed in range(20))
+    assert {max(uses, key=uses.get) for uses in all_uses} == counts.keys()
+
+
 def select_rows(balance: Balance, rows: list[dict]) -> list[str]:
     """Return the ids that the SQL of resampling keeps."""
     stratum = stratum_sql(balance, "topic", level_sql(max_cropped=0.3))
