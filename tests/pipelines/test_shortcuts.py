@@ -38,6 +38,7 @@ SEEDS = range(int(os.environ.get("NEXTSCALE_HISTORIES", "0")))
 LANGUAGES = ("en", "de", "fr", "it")
 DATASETS = ("first", "second")
 NUM_FAMILIES = 20
+NUM_FIRST_FILES = 30
 
 work: Counter[str] = Counter()  # A run copies its operators, so they cannot count in a field.
 embedded_keys: list[str] = []
@@ -83,6 +84,12 @@ def draw_history(seed: int, num_nights: int, holding_out: tuple[str, ...]) -> li
     rng = random.Random(seed)
     contents = rng.sample(range(4, 4 + 2 * NUM_FAMILIES), 2 * NUM_FAMILIES)
     first_split = rng.randrange(num_nights)
+    # The first night has most files, so that each component gets documents, and the index stays.
+    later = contents[NUM_FIRST_FILES:]
+    files = [
+        contents[:NUM_FIRST_FILES],
+        *(later[n :: num_nights - 1] for n in range(num_nights - 1)),
+    ]
     nights = []
     for number in range(num_nights):
         languages = {
@@ -91,11 +98,9 @@ def draw_history(seed: int, num_nights: int, holding_out: tuple[str, ...]) -> li
         }
         has_split = number >= first_split
         hold_out = {name: 0.3 * (has_split and name in holding_out) for name in DATASETS}
-        named = rng.sample(contents[::num_nights], 2) if number else []
+        named = rng.sample(files[0], 2) if number else []
         overrides = [f"0/{content}.png,{rng.choice(['keep', 'drop'])}" for content in named]
-        nights.append(
-            Night(contents[number::num_nights], languages, rng.randint(1, 2), hold_out, overrides)
-        )
+        nights.append(Night(files[number], languages, rng.randint(1, 2), hold_out, overrides))
     return nights
 
 
@@ -272,6 +277,15 @@ def test_a_shortcut_changes_no_random_history(seed, tmp_path):
     holding_out = [(), ("second",), DATASETS][seed % 3]
     switches = [(SHORTCUTS[seed % len(SHORTCUTS)],), SHORTCUTS]
     compare(tmp_path, draw_history(seed, 3, holding_out), switches)
+
+
+def test_a_dropped_image_moves_no_cut_off_if_a_rule_hides_its_copy(tmp_path):
+    languages = {"first": ("en", "fr"), "second": ("de",)}
+    hold_out = dict.fromkeys(DATASETS, 0.0)
+    # Ten families pass the rules of the first dataset, so `top` rejects one if it counts all.
+    contents = [41, 45, *(4 * number for number in range(1, 11))]
+    history = [Night(contents, languages, 0, hold_out, ["0/40.png,drop"])]
+    compare(tmp_path, history, [("early rules",)])
 
 
 def test_copies_in_two_datasets_stay_on_one_side_of_the_split_as_the_source_grows(tmp_path):

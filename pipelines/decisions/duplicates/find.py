@@ -205,12 +205,14 @@ class Duplicates:
         the copies of a reference, and of a source that ``prefer`` names.
 
         Rejected rows rank by the first rule that they fail. It therefore does not matter to the
-        others whether a row that is rejected before its scoring is compared.
+        others whether a row that is rejected before its scoring is compared. If a person drops a
+        representative, the next copy that meets as many rules replaces it. A kept copy gets no
+        priority, because its original would then be rejected.
         """
         is_reference = _reference_sql(rules)
-        preferences = [is_reference] if is_reference else []
+        preferences = [f"({is_reference}) AND NOT _is_dropped"] if is_reference else []
         if not any(self.is_used_by(rule) for rule in rules):
-            return tuple(preferences)
+            return (*preferences, "NOT _is_dropped")
 
         other_rules = [rule for rule in rules if not self.is_used_by(rule)]
         if self.prefers_source:
@@ -223,6 +225,7 @@ class Duplicates:
         )
         if conditions:
             preferences.append(f"CASE {' '.join(failures)} ELSE {len(conditions)} END")
+        preferences.append("NOT _is_dropped")
         uses_default_preferences = self.prefer == PREFER
         if uses_default_preferences:  # Also prefer high scores in the `top` rules.
             preferences += [rule.by for rule in other_rules if rule.by]
@@ -382,9 +385,6 @@ class DuplicatesPhase(Table):
         if "_priority" in copy_columns:
             preferences += ("_priority",)
         preferences += config.preferences(columns)
-        # If a person drops a representative, the next best copy replaces it. A kept copy gets no
-        # priority, because its original would then be rejected.
-        preferences = ("NOT _is_dropped", *preferences)
         # In a tie, prefer the row that earlier kinds of deduplication (such as exact) have kept. If
         # two kinds kept different rows, a rule that uses both would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
