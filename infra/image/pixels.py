@@ -74,17 +74,22 @@ def resize_crop(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
 def crop_to_aspect(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
     """Return an image's centre in the shape of ``height`` x ``width``, and the lost fraction."""
     old_height, old_width = rgb.shape[:2]
+    crop_height, crop_width, cropped_fraction = measure_crop(old_height, old_width, height, width)
+    top = (old_height - crop_height) // 2
+    left = (old_width - crop_width) // 2
+    return rgb[top : top + crop_height, left : left + crop_width], cropped_fraction
+
+
+def measure_crop(
+    old_height: int, old_width: int, height: int, width: int
+) -> tuple[int, int, float]:
+    """Return the height and width that `crop_to_aspect` keeps, and the lost fraction."""
     crop_height, crop_width = old_height, old_width
     if old_width * height >= old_height * width:
         crop_width = min(old_width, max(1, round(old_height * width / height)))
     else:
         crop_height = min(old_height, max(1, round(old_width * height / width)))
-
-    top = (old_height - crop_height) // 2
-    left = (old_width - crop_width) // 2
-    crop = rgb[top : top + crop_height, left : left + crop_width]
-    cropped_fraction = 1.0 - crop_height * crop_width / (old_height * old_width)
-    return crop, cropped_fraction
+    return crop_height, crop_width, 1.0 - crop_height * crop_width / (old_height * old_width)
 
 
 def encode_jpeg(rgb: Pixels, quality: int = 95) -> bytes:

@@ -11,7 +11,14 @@ from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_range
 from nextscale.infra.image.arrays import resize_by_halving
-from nextscale.infra.image.pixels import DecodeError, Pixels, crop_to_aspect, decode, encode_jpeg
+from nextscale.infra.image.pixels import (
+    DecodeError,
+    Pixels,
+    crop_to_aspect,
+    decode,
+    encode_jpeg,
+    measure_crop,
+)
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size, nearest_size
 from nextscale.operators.image.blurred_boxes import Boxes
@@ -114,7 +121,11 @@ class LevelImage:
         Raises:
             DecodeError: More than ``max_cropped`` would be lost (type ``too_elongated``).
         """
-        crop, cropped = crop_to_aspect(rgb, *target)
+        _, _, cropped = measure_crop(rgb.shape[0], rgb.shape[1], *target)
+        self._check_cropped(cropped, full)
+        return self._encode(rgb, target)
+
+    def _check_cropped(self, cropped: float, full: Size) -> None:
         if cropped > self.max_cropped:
             raise DecodeError(
                 "too_elongated",
@@ -122,9 +133,29 @@ class LevelImage:
                 f"{self.max_cropped:.0%}",
             )
 
+    def _encode(self, rgb: Pixels, target: Size) -> dict[str, Any]:
         height, width = target
+        crop, cropped = crop_to_aspect(rgb, height, width)
         data = encode_jpeg(resize_by_halving(crop, height, width), self.jpeg_quality)
         return {"image": data, "width": width, "height": height, "cropped": cropped}
+
+    def of_size(self, full: Size, crop: str | None = None) -> dict[str, Any]:
+        """Return the fields of `of_file` without ``image``, given only the image's size.
+
+        Args:
+            full: The height and width of the upright image, including its bars.
+            crop: The content without letterbox bars, as WIDTHxHEIGHT+LEFT+TOP from `Probe`.
+
+        Raises:
+            DecodeError: The image is too small or too elongated.
+        """
+        top, left, height, width = Bars.parse(crop).box(*full)
+        target = self.target(height, width)
+        _, _, cropped = measure_crop(height, width, *target)
+        self._check_cropped(cropped, (height, width))
+        box = centre_crop((top, left, height, width), (height, width), target)
+        placement = Placement(full, box, target)
+        return {"height": target[0], "width": target[1], "cropped": cropped, "placement": placement}
 
     def of_file(
         self,
@@ -151,19 +182,14 @@ class LevelImage:
         # 1.5 times the target's short side is enough for an accurate reduction, and JPEGs can still
         # be decoded at a reduced scale.
         decoded = decode(data, self.level * 3 // 2, exact=False)
-        bars = Bars.parse(crop)
         # `decoded.height` and `decoded.width` are the original size. `decoded.rgb` may be smaller.
-        top, left, height, width = bars.box(decoded.height, decoded.width)
-        target = self.target(height, width)
-        target_height, target_width = target
+        fields = self.of_size((decoded.height, decoded.width), crop)
 
+        bars = Bars.parse(crop)
         _, _, reduced_height, reduced_width = bars.box(*decoded.rgb.shape[:2])
-        if reduced_height < target_height or reduced_width < target_width:
+        if reduced_height < fields["height"] or reduced_width < fields["width"]:
             decoded = decode(data)  # With an extreme aspect ratio, the reduced image is too small.
         rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
         if change:
             rgb = change(rgb)
-
-        box = centre_crop((top, left, height, width), (height, width), target)
-        placement = Placement((decoded.height, decoded.width), box, target)
-        return self.cut(rgb, target, full=(height, width)) | {"placement": placement}
+        return fields | self._encode(rgb, fields["placement"].target)

@@ -11,6 +11,7 @@ from typing import Any
 
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.schema import COORDINATES_LOST, PACK_LIMITS
+from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.image.blurred_boxes import Boxes
 from nextscale.operators.image.borders import Bars
 from nextscale.operators.image.level_image import Placement
@@ -19,6 +20,13 @@ from nextscale.operators.image.transform import Change
 
 class OriginalImage:
     """Replaces `LevelImage` to keep the size and shape of images."""
+
+    def of_size(self, full: Size, crop: str | None = None) -> dict[str, Any]:
+        """Return the fields of `of_file` without ``image``, given the size with the bars."""
+        box = Bars.parse(crop).box(*full)
+        _, _, height, width = box
+        placement = Placement(full, box, (height, width))
+        return {"height": height, "width": width, "cropped": 0.0, "placement": placement}
 
     def of_file(
         self,
