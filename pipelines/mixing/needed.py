@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.job import Job, reusable_record
@@ -28,11 +29,15 @@ from nextscale.pipelines.stages.pack.blocks import Block, name_block, split_bloc
 from nextscale.pipelines.stages.pack.selection import count_repeats
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
+_SELECTIONS = "selections"
+"""A key in the documents' metadata. It maps each part's inputs to its selection and its version."""
+
 
 class PartBlocks(NamedTuple):
     """What decides whether the documents of a part are packed."""
 
     blocks: tuple[Block | None, ...]  # One for each component, or None if the part is new to it.
+    version: str  # A hash of the selection, and of the tokens that existed when it was applied.
 
 
 def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackComponent]) -> Phase:
@@ -57,11 +62,35 @@ def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackCompone
         return phase
 
     tokens = max(filter(None, token_versions), key=lambda record: record.num_rows, default=None)
-    blocks = [{block.name: block for block in split_blocks(item)} for item in components]
-    names = (name_block(phase.input.part(number).origin) for number in range(phase.num_parts))
-    parts = tuple(PartBlocks(tuple(by_name.get(name) for by_name in blocks)) for name in names)
-    needed = NeededInput(Job(storage, phase, tokens), parts)
-    return replace(partial_phase, input=needed)
+    job = Job(storage, phase, tokens)
+    are_tokenized = is_up_to_date(token_phases_by_version[1], token_versions[1])
+    earlier = versions[1].metadata.get(_SELECTIONS, {}) if are_tokenized else {}
+    blocks_by_name = [{block.name: block for block in split_blocks(item)} for item in components]
+
+    parts = []
+    selections = {}
+    for number in range(phase.num_parts):
+        name = name_block(phase.input.part(number).origin)
+        blocks = tuple(by_name.get(name) for by_name in blocks_by_name)
+        inputs = phase.part_fingerprint(number)[:16]
+        wanted = digest(*map(_describe_block, blocks))[:16]
+        selection, version = earlier.get(inputs, (None, None))
+        # A part that was tokenized for the same selection has all documents that are needed.
+        if selection is None or (components and selection != wanted):
+            selection = wanted
+            version = digest(wanted, *_list_token_paths(job, number))[:16]
+        selections[inputs] = [selection, version]
+        parts.append(PartBlocks(blocks, version))
+
+    metadata = phase.metadata | {_SELECTIONS: selections}
+    return replace(partial_phase, input=NeededInput(job, tuple(parts)), metadata=metadata)
+
+
+def _describe_block(block: Block | None) -> str:
+    """Return a text that changes with the documents that a block selects, not with its tokens."""
+    if block is None:
+        return "new"
+    return f"{block.selection_version} {block.component.tasks} {block.component.prefix}"
 
 
 @dataclass(frozen=True)
@@ -84,14 +113,12 @@ class NeededInput:
     def part(self, number: int) -> InputPart:
         """Return a part's stable name, and the versions of its inputs and of its selection."""
         origin, versions = self.job.phase.input.part(number)
-        for block in filter(None, self.parts[number].blocks):
-            versions += (block.version, str(block.component.tasks), str(block.component.prefix))
-        return InputPart(origin, (*versions, *self._token_paths(number)))
+        return InputPart(origin, (*versions, self.parts[number].version))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return the rows of a part that have tokens, or that a component may pack."""
         rows = self.job.phase.input.rows(storage, part)
-        tokenized = _read_doc_ids(storage, self._token_paths(part))
+        tokenized = _read_doc_ids(storage, _list_token_paths(self.job, part))
         is_needed = pc.is_in(rows["doc_id"], tokenized).to_numpy()
         for block in self.parts[part].blocks:
             is_needed = is_needed | (block is None or _may_pack(storage, block.component, rows))
@@ -100,11 +127,11 @@ class NeededInput:
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         return self.job.phase.input.load(storage, rows)
 
-    def _token_paths(self, part: int) -> tuple[str, ...]:
-        """Return the files of the tokens that may have documents of a part."""
-        tokens = self.job.previous
-        numbers = sorted({*self.job.old_parts(part), *self.job.further_parts(part)})
-        return tuple(tokens.path(number) for number in numbers if tokens)
+
+def _list_token_paths(job: Job, part: int) -> tuple[str, ...]:
+    """Return the files of the tokens that may have documents of a part."""
+    numbers = sorted({*job.old_parts(part), *job.further_parts(part)})
+    return tuple(job.previous.path(number) for number in numbers if job.previous)
 
 
 @lru_cache(maxsize=1)

@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from functools import cache
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -25,6 +26,7 @@ from nextscale.infra.tables import versions
 from nextscale.infra.tables.records import load_record
 from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.lab.tokenizer_training.image_sources import open_documents
+from nextscale.pipelines.mixing.needed import NeededInput
 from nextscale.pipelines.mixtures import mix
 from nextscale.pipelines.stages.hold_out import split_roles
 from nextscale.pipelines.tools.commands.cli import main
@@ -207,6 +209,25 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     assert storage.names("runs") == runs
     assert encoded == {64: 8, 128: 5}
     assert query("SELECT DISTINCT status FROM results") == [("kept",)]
+
+
+def test_a_mixture_only_selects_its_documents_again_after_a_change(encoded):
+    def count_selections(where):
+        mixture = write_mixture("best", {"name": "photos", "where": where})
+        with patch.object(NeededInput, "rows", autospec=True, side_effect=NeededInput.rows) as rows:
+            mix(mixture)
+        return rows.call_count
+
+    write_photos(range(8))
+    write_recipe("photos")
+    assert count_selections("key >= '6'")
+    assert count_selections("key >= '6'") == 0
+    assert count_selections("key >= '5'")
+    write_photos([8])
+    assert count_selections("key >= '5'")
+    assert count_selections("key >= '5'") == 0
+    assert pictures_in(packed("best")) == {5, 6, 7, 8}
+    assert encoded == {64: 4}
 
 
 def packed_images(name):

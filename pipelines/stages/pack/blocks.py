@@ -29,6 +29,7 @@ class Block:
     first_part: int  # Index of the block's first part in the whole tokens table.
     component: PackComponent  # The component, with its tables restricted to this block's parts.
     version: str  # A hash that changes with the tokens, the decisions and the held-out samples.
+    selection_version: str  # The same without the tokens.
 
     @property
     def part_starts(self) -> NDArray[np.int64]:
@@ -82,12 +83,10 @@ def split_blocks(component: PackComponent) -> list[Block]:
         )
 
         # The block's version is a hash that changes whenever one of its inputs does.
-        held_out_versions = (_held_out_version(record, origin) for record in component.held_out)
-        decision_versions = (record.version for record in restricted.all_decisions)
-        version = digest(
-            block_tokens.row_spec, block_tokens.version, *decision_versions, *held_out_versions
-        )
-        blocks.append(Block(name_block(origin), start, restricted, version))
+        selection = [record.version for record in restricted.all_decisions]
+        selection += [_held_out_version(record, origin) for record in component.held_out]
+        version = digest(block_tokens.row_spec, block_tokens.version, *selection)
+        blocks.append(Block(name_block(origin), start, restricted, version, digest(*selection)))
         start = stop
     return blocks
 
