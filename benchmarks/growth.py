@@ -1,128 +1,102 @@
-"""Time of an update after a dataset has grown by 1%, compared with its first run.
+"""What a night with 12 new images costs for each image that was there before (Linux).
 
-    python -m benchmarks.growth [images] [workers] [tokenizer]
+    python -m benchmarks.growth [images in a tar]
 
-The images are crops of photographs, and the recipe goes from the folder to packs. The tokenizer
-takes nine tenths of the time without a GPU. With `small`, it has few channels and random weights,
-so that many images can be processed, and everything else has a larger share. Both runs are in one
-Ray session, which takes a few seconds to start once. At the end, an update without changes is
-compared with listing the files of a folder, for 100 times as many (empty) files, or a million.
+The paper's recipe packs one tar of tiny images and then three, with the command for every night of
+docs/guides/lifecycle.md. The difference between the nights after them is the old images' cost.
+All of it runs in one process, which counts its bytes. The networks are the stubs of `web_scale`,
+captions are given, and one topic has half of the images, so that resampling moves its quota.
 """
 
-import io
+import logging
+import os
 import sys
 import tempfile
 import time
 from pathlib import Path
 
+import huggingface_hub.constants
 import numpy as np
-from PIL import Image
+import psutil
+import yaml
+from numpy.typing import NDArray
 
-from nextscale.examples.demo.photographs import read_photographs
-from nextscale.infra.cluster import session
-from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import curate
-from nextscale.pipelines.sources.index import index_phase, list_source
-from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.tokenize_offline import checkpoint
-from nextscale.tokenize_offline.model.settings import TokenizerSettings
-from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from tests.pipelines.projects import stored_pack_table
+import nextscale
+from benchmarks.web_scale import shards, stubs
+from benchmarks.web_scale.measure import write_recipe
+from nextscale.pipelines.engine import session
 
-SIDE = 272
+NEW_IMAGES = 12
+NUM_TARS = (1, 3)
+UNITS = ("CPU ms", "kB read", "kB written", "requests")
 
 
-def write_images(folder: Path, photographs: list[np.ndarray], first: int, last: int) -> None:
-    """Write different crops, with a caption each."""
-    for number in range(first, last):
-        draw = np.random.default_rng(number)
-        photo = photographs[number % len(photographs)]
-        top, left = (int(draw.integers(0, size - SIDE)) for size in photo.shape[:2])
-        crop = photo[top : top + SIDE, left : left + SIDE]
-        Image.fromarray(crop).save(folder / f"{number:07d}.jpg", quality=90)
-        (folder / f"{number:07d}.txt").write_text(f"Crop {number} of a photograph.")
+def adapt_recipe(path: Path) -> None:
+    """Let the recipe run without a server, give each tar its own part, and skew the topics."""
+    recipe = yaml.safe_load(path.read_text(encoding="utf-8"))
+    recipe["sources"][0]["part_files"] = 1
+    recipe["captions"] = {"operator": {"engine": "given"}}
+    recipe["decide"]["balance"]["by"] = "least(right(caption, 1), '5')"
+    recipe["pack"] = {"packing": {"tokens_per_pack": 1024}, "outdated": "remove"}
+    path.write_text(yaml.safe_dump(recipe), encoding="utf-8")
 
 
-def write_small_tokenizer(path: Path) -> None:
-    settings = TokenizerSettings(
-        num_codes=256,
-        encoder_channels=(8, 8, 8),
-        decoder_channels=(8, 8, 8),
-        semantic_channels=(8, 8),
-    )
-    checkpoint.save(Tokenizer(settings), path)
+def read_totals(folder: Path) -> NDArray[np.float64]:
+    """Return what this process has used so far, in the `UNITS`. DuckDB's requests are missing."""
+    counters = psutil.Process().io_counters()
+    counts = stubs.read_counts(folder)
+    requests = counts.get("requests", 0) + counts.get("source_requests", 0)
+    kilobytes = counters.read_chars / 1000, counters.write_chars / 1000
+    return np.array([1000 * time.process_time(), *kilobytes, requests])
 
 
-def update(recipe: Recipe) -> tuple[float, dict[str, int]]:
-    """Update all tables. Returns the duration and the rows that each phase has computed."""
-    storage = recipe.storage
-    storage.remove("runs")
-    started = time.perf_counter()
-    documents = curate(recipe)
-    tokens = [materialize(storage, phase) for phase in token_phases(recipe, documents)]
-    materialize(storage, stored_pack_table(recipe, *tokens))
-    duration_s = time.perf_counter() - started
-    records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]
-    return duration_s, {r["table"]: r["rows_computed"] for r in records if "rows_computed" in r}
+def measure_run(recipe: Path) -> NDArray[np.float64]:
+    """Pack the recipe, and return what this has used."""
+    before = read_totals(recipe.parent)
+    nextscale.run(recipe, "pack", num_cpus=1)
+    return read_totals(recipe.parent) - before
 
 
-def compare_with_listing(folder: Path, num_files: int) -> None:
-    """Print the time of listing a source, and of an update that finds no changes."""
-    for number in range(num_files):
-        if number % 1000 == 0:
-            (folder / f"files/{number // 1000:05d}").mkdir(parents=True)
-        (folder / f"files/{number // 1000:05d}/{number:08d}.jpg").touch()
-    source = Source(name="files", kind="folder", path=str(folder / "files"))
-    storage = Storage(str(folder / "listed"))
-    for _ in range(2):  # the first update indexes the files
-        started = time.perf_counter()
-        entries = list_source(source)
-        listed = time.perf_counter()
-        materialize(storage, index_phase(storage, source, entries))
-        updated = time.perf_counter()
-    ratio = (updated - started) / (listed - started)
-    print(
-        f"listing {num_files:,} files: {listed - started:.2f} s; an update takes {ratio:.2f} of it"
-    )
+def print_row(label: str, amounts: NDArray[np.float64]) -> None:
+    print(f"{label:<36}" + "".join(f"{amount:12,.2f}" for amount in amounts))
 
 
-def main(num_images: int = 3000, workers: int = 2, tokenizer: str = "") -> None:
-    images = (Image.open(io.BytesIO(photo.read())) for photo in read_photographs())
-    photographs = [np.asarray(image.convert("RGB")) for image in images if min(image.size) > SIDE]
-    pool = {"workers": workers}
-    with tempfile.TemporaryDirectory() as folder, session(num_cpus=workers):
-        source = Path(folder, "images")
-        source.mkdir()
-        weights = Path(folder, "small.safetensors") if tokenizer == "small" else ""
-        if weights:
-            write_small_tokenizer(weights)
-        recipe = build_recipe(
-            {
-                "dataset": "crops",
-                "workspace": f"{folder}/workspace",
-                "sources": [{"name": "crops", "kind": "folder", "path": str(source)}],
-                "scores": [{"name": "heuristics", "operators": ["clarity"], "pool": pool}],
-                "decide": {"rules": [{"name": "clear", "keep": "clarity > 0"}]},
-                "documents": {"pool": pool},
-                "tokenizer": {"use": "nextscale", "weights": str(weights)},
-                "tokenize": {"pool": pool},
-                "pack": {},
-            }
-        )
-        write_images(source, photographs, 0, num_images)
-        first_s, computed = update(recipe)
-        print(f"first run: {num_images:,} images in {first_s:.1f} s; computed {computed}")
-        nothing_s, computed = update(recipe)
-        print(f"no change: {nothing_s:.2f} s, {nothing_s / first_s:.4f} of the first run")
-        write_images(source, photographs, num_images, num_images * 101 // 100)
-        more_s, computed = update(recipe)
-        print(f"1% more images: {more_s:.1f} s, {more_s / first_s:.3f} of it; computed {computed}")
-        compare_with_listing(Path(folder), min(100 * num_images, 1_000_000))
+def main(tar_rows: int = 4500) -> None:
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "data").mkdir()
+        os.environ[stubs.FOLDER_VARIABLE] = name
+        # The features of the stubs' prompts must not reach the user's cache.
+        huggingface_hub.constants.HF_ASSETS_CACHE = str(folder / "assets")
+        stubs.for_tiny_images()
+        session.MIN_SECONDS = float("inf")
+        logging.getLogger("nextscale").setLevel(logging.ERROR)
+        recipe = write_recipe(folder, "tiny", url="")
+        adapt_recipe(recipe)
+        draw = shards.tiny_images()
+        num_rows = 0
+
+        def add_tar(size: int) -> None:
+            nonlocal num_rows
+            path = folder / f"data/{num_rows:09d}.tar"
+            shards.write_tar(path, range(num_rows, num_rows + size), draw)
+            num_rows += size
+
+        print(" " * 36 + "".join(f"{unit:>12}" for unit in UNITS))
+        nights = []
+        for num_tars in NUM_TARS:
+            num_added = num_tars - num_rows // tar_rows
+            for _ in range(num_added):
+                add_tar(tar_rows)
+            print_row("a first run, for each image", measure_run(recipe) / (num_added * tar_rows))
+            print_row(f"no change, with {num_rows:,} images", measure_run(recipe))
+            add_tar(NEW_IMAGES)
+            nights.append(measure_run(recipe))
+            print_row(f"a night with {NEW_IMAGES} new images", nights[-1])
+
+        num_old = (NUM_TARS[1] - NUM_TARS[0]) * tar_rows
+        print_row("a night, for each old image", (nights[1] - nights[0]) / num_old)
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:3]), *sys.argv[3:])
+    main(*map(int, sys.argv[1:]))

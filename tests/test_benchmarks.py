@@ -129,9 +129,7 @@ CASES = {
     "gpu_stages-model": Case("gpu_stages model 2", r"stages +busy #%"),
     "gpu_stages-index": Case("gpu_stages index 2", r"one worker # s, all # s: # times as fast"),
     "gpu_stages-nodes": Case("gpu_stages nodes 2", r"# times as many images per GPU hour"),
-    "growth": Case(
-        "growth 100 1 small", r"1% more images: .*'tokens/crops-256': 1\b(?s:.*)listing 10,000"
-    ),
+    "growth": Case("growth 30", r"for each old image( +-?#){4}", needs=("siglip2",)),
     "histories": Case("histories --number 1 --steps 1", r"1 of 1 histories of 1 steps passed"),
     "joins": Case("joins work 100 2", r"samples/s: # CPU s per million\nlargest process: # GB"),
     "large_index": Case("large_index", r"3\.3T tokens: # s, # MB"),

@@ -27,15 +27,19 @@ Draw = Callable[[int], tuple[Pixels, int]]
 def write_shards(folder: Path, num_rows: int, draw: Draw) -> None:
     folder.mkdir(parents=True)
     for first in range(0, num_rows, TAR_ROWS):
-        path = folder / f"{first // TAR_ROWS:05d}.tar"
-        with tarfile.open(path, "w", format=tarfile.USTAR_FORMAT) as tar:
-            for row in range(first, min(first + TAR_ROWS, num_rows)):
-                rgb, scene = draw(row)
-                jpeg = simplejpeg.encode_jpeg(np.ascontiguousarray(rgb), 95, "RGB", "420")
-                for suffix, data in (("jpg", jpeg), ("txt", f"A scene {scene}".encode())):
-                    member = tarfile.TarInfo(f"{row:09d}.{suffix}")
-                    member.size = len(data)
-                    tar.addfile(member, io.BytesIO(data))
+        rows = range(first, min(first + TAR_ROWS, num_rows))
+        write_tar(folder / f"{first // TAR_ROWS:05d}.tar", rows, draw)
+
+
+def write_tar(path: Path, rows: range, draw: Draw) -> None:
+    with tarfile.open(path, "w", format=tarfile.USTAR_FORMAT) as tar:
+        for row in rows:
+            rgb, scene = draw(row)
+            jpeg = simplejpeg.encode_jpeg(np.ascontiguousarray(rgb), 95, "RGB", "420")
+            for suffix, data in (("jpg", jpeg), ("txt", f"A scene {scene}".encode())):
+                member = tarfile.TarInfo(f"{row:09d}.{suffix}")
+                member.size = len(data)
+                tar.addfile(member, io.BytesIO(data))
 
 
 def write_clips(folder: Path, num_rows: int, video: Path) -> None:

@@ -8,9 +8,9 @@ import yaml
 from PIL import Image
 
 import nextscale
-from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.schema import digest
 from tests.clips import write_images
+from tests.small_tokenizer import write_small_tokenizer
 
 PAIRS = {"kind": "pairs", "columns": {"images": ["a", "b"], "group": "g", "turn": "t"}}
 VIDEO = {

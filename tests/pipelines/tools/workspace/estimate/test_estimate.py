@@ -12,7 +12,6 @@ import pytest
 import yaml
 from PIL import Image
 
-from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
@@ -35,6 +34,7 @@ from nextscale.pipelines.tools.workspace.estimate.estimate import (
 )
 from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
 from tests.pipelines.projects import stored_pack_table
+from tests.small_tokenizer import write_small_tokenizer
 
 
 @pytest.mark.integration

@@ -5,7 +5,6 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from benchmarks.growth import write_small_tokenizer
 from tests.pipelines.projects import (
     HASHES,
     command,
@@ -17,6 +16,7 @@ from tests.pipelines.projects import (
     select,
 )
 from tests.pipelines.saved_projects import build_project, restore_project
+from tests.small_tokenizer import write_small_tokenizer
 
 pytestmark = pytest.mark.integration
 ANNA = "caption LIKE 'Anna%'"

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.growth import write_small_tokenizer
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.projects import (
     COPY_RULE,
@@ -21,6 +20,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
+from tests.small_tokenizer import write_small_tokenizer
 from tests.synthetic_videos import write_coloured_shots
 
 pytestmark = pytest.mark.integration

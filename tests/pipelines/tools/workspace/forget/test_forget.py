@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -37,6 +36,7 @@ from nextscale.pipelines.tools.workspace.forget.removal import Removal, load_pen
 from nextscale.pipelines.tools.workspace.verify import find_errors, load_phase
 from tests.pipelines.conftest import stored_mixture
 from tests.pipelines.projects import index_clips, save_image, stored_pack_table
+from tests.small_tokenizer import write_small_tokenizer
 from tests.synthetic_videos import write_coloured_shots
 
 ANNA = "key LIKE 'anna/%'"
