@@ -537,7 +537,27 @@ LABELS = make_schema(
 
 CHOICES = "choices"
 """The field of a text segment with all of its alternatives, or null if it has only one text."""
-OPTIONAL_INPUTS = (CHOICES, CORRECTED)
+SOURCE_FILE = "source_file"
+"""The field of an image segment that says how to compute its pixels, if they are not stored."""
+SOURCE_FILE_TYPE = pa.struct(
+    [
+        # These four locate the file, as in the table `samples`.
+        ("source", pa.string()),
+        ("uri", pa.string()),
+        ("offset", pa.int64()),
+        ("length", pa.int64()),
+        ("orientation", pa.int8()),  # The EXIF orientation from the sample's metadata, or 1.
+        # These three are the scores of the same names.
+        ("sha256", pa.string()),
+        ("height", pa.int32()),
+        ("width", pa.int32()),
+        # These three are the arguments of `LevelImage`.
+        ("crop", pa.string()),
+        ("level", pa.int32()),
+        ("jpeg_quality", pa.int8()),
+    ]
+)
+OPTIONAL_INPUTS = (CHOICES, CORRECTED, SOURCE_FILE)
 """The columns that operators use if they exist. A null in them is the same as no column."""
 TEXT_CHOICES = pa.list_(pa.struct([("text", pa.string()), ("weight", pa.float64())]))
 TOKEN_CHOICES = pa.list_(pa.struct([("text_ids", pa.list_(pa.int32())), ("weight", pa.float64())]))
@@ -554,6 +574,7 @@ DOCUMENT_SEGMENT = pa.struct(
         ("loss", pa.bool_()),
         ("sample_id", pa.string()),
         (CHOICES, TEXT_CHOICES),
+        (SOURCE_FILE, SOURCE_FILE_TYPE),
     ]
 )
 
@@ -577,8 +598,9 @@ DOCUMENTS = make_schema(
         "segments",
         pa.list_(DOCUMENT_SEGMENT),
         "",
-        "The text and image segments, in order. Images are encoded at the highest resolution's "
-        "size. `role` is target or condition for an image, system, user or assistant for a "
+        "The text and image segments, in order. An image has the highest resolution's size. It is "
+        "either a JPEG in `image`, or this JPEG is computed from its `source_file`. "
+        "`role` is target or condition for an image, system, user or assistant for a "
         "message, and otherwise null. `cropped` is the fraction of the original image that "
         "was cropped away, and null for text. With several captions, `choices` contains all "
         "of them with their weights, and `text` is the first.",

@@ -24,7 +24,7 @@ def build(run: Run[ImageRecipe]) -> None:
     kept = filter_and_resample(run, scores)
     # Ray actors ask a VLM for new captions, and Ray Data then checks them.
     captions = recaption(run, kept)
-    # Ray Data, on CPUs: each image is cropped to a size of the tokenizer, and gets its text.
+    # Ray Data, on CPUs: each image gets its text, and its crop to a size of the tokenizer.
     documents = build_documents(run, captions)
     # Ray Data, on GPUs: multi-scale indices with self-correction targets, and text tokens.
     tokens = extract_codes(run, documents)

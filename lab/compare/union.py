@@ -27,9 +27,9 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import calibrate_tokenizer
+from nextscale.pipelines.stages.extract_codes.document_inputs import KnownCodesInput
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases, update_tokens
 from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, Split, load_split
-from nextscale.pipelines.stages.inputs import KnownCodesInput
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
 

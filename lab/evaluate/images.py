@@ -27,6 +27,7 @@ from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.operator import apply, is_custom, needs_device, prepare_operators
 from nextscale.pipelines.engine.table import load_input
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.document_pixels import require_pixels
 from nextscale.tokenize_offline.codes import read_stored
 
 Features = NDArray[np.float32]
@@ -168,5 +169,8 @@ def read_documents(
         is_wanted = pc.is_in(stored, pa.array(ids, pa.string()))
         rows = pc.indices_nonzero(is_wanted).to_pylist()
         if rows:
-            for row in storage.read_rows(documents.path(part), rows).to_pylist():
+            loaded = require_pixels(
+                storage, documents, storage.read_rows(documents.path(part), rows)
+            )
+            for row in loaded.to_pylist():
                 yield row["doc_id"], row["segments"] or []

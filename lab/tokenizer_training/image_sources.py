@@ -26,10 +26,12 @@ from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import ERROR_TYPE, SOURCE_FILE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.held_out import read_held_out
 from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.pipelines.sources.document_pixels import with_pixels
 
 SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".webp", ".tif", ".tiff"))
 _SEGMENT = "segments.list.element."  # The Parquet path of a segment's field starts like this.
@@ -119,6 +121,7 @@ class DocumentImages:
     groups: NDArray[np.int32]  # The row group of each image.
     positions: NDArray[np.int32]  # Each image's index among all segments of its row group.
     files: tuple[tuple[Storage, str], ...]
+    tables: tuple[tuple[Storage, records.TableRecord], ...]  # Each file's workspace and table.
     first_groups: NDArray[np.int64]  # The number of each file's first row group.
     group_bytes: int  # The average size of all encoded images in one row group.
     cache_bytes: int  # The size limit of the cache for row groups and file footers.
@@ -138,9 +141,18 @@ class DocumentImages:
 
         Sequential access reads each row group once. For random access, sample several images from
         each row group (see `ImageDataset.draw`).
+
+        Raises:
+            DecodeError: The document refers to a file that has changed or is missing.
         """
-        images = self._cached_group(int(self.groups[number]))
-        return images[int(self.positions[number])].as_py()
+        group = int(self.groups[number])
+        segment = self._cached_group(group).slice(int(self.positions[number]), 1)
+        segments = pa.ListArray.from_arrays([0, 1], segment)
+        row = pa.table({"segments": segments, "error": pa.nulls(1, ERROR_TYPE)})
+        [loaded] = with_pixels(*self.tables[self._file_index(group)], row).to_pylist()
+        if loaded["error"]:
+            raise DecodeError(loaded["error"]["type"], loaded["error"]["message"])
+        return loaded["segments"][0]["image"]
 
     def place(self, number: int) -> str:
         """Describe where an image is stored, by its file and sample id, for messages."""
@@ -152,14 +164,15 @@ class DocumentImages:
         return int(np.searchsorted(self.first_groups, group, side="right")) - 1
 
     def _read_group(self, group: int) -> pa.Array:
-        """Read the ``image`` field of every segment in a row group, as one flat array."""
+        """Read what gives the pixels of every segment in a row group, as one flat array."""
         file = self._file_index(group)
         storage, path = self.files[file]
         with storage.open(path) as stream:
             parquet = pq.ParquetFile(stream, metadata=self._cached_footer(file))
             row_group = group - int(self.first_groups[file])
-            column = parquet.read_row_group(row_group, columns=[_SEGMENT + "image"])["segments"]
-        return pc.struct_field(pc.list_flatten(column), "image").combine_chunks()
+            leaves = [_SEGMENT + name for name in ("image", "height", "width", SOURCE_FILE)]
+            column = parquet.read_row_group(row_group, columns=leaves)["segments"]
+        return pc.list_flatten(column).combine_chunks()
 
     def _read_footer(self, file: int) -> "pq.FileMetaData":
         storage, path = self.files[file]
@@ -181,6 +194,7 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     type.
     """
     files = []
+    file_tables = []
     held_out = []
     for table in tables:
         storage, record, paths = table_files(table, "documents")
@@ -189,8 +203,9 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
         record.require_all_documents()
         files += [(storage, path) for path in paths]
         kind, dataset, _ = parse_table(record.table)
-        workspace = storage.root.removesuffix(f"/{kind}")
-        held_out.append(read_held_out(Storage(workspace), dataset))
+        workspace = Storage(storage.root.removesuffix(f"/{kind}"))
+        file_tables += [(workspace, record)] * len(paths)
+        held_out.append(read_held_out(workspace, dataset))
 
     with ThreadPoolExecutor(8) as pool:  # Most of the time is spent waiting for remote storage.
         scans = list(pool.map(_scan_images, files))
@@ -221,6 +236,7 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
         groups=groups[kept].astype(np.int32),
         positions=images["position"].to_numpy()[kept].astype(np.int32),
         files=tuple(files),
+        tables=tuple(file_tables),
         first_groups=first_groups,
         group_bytes=int(num_bytes.sum()) // max(1, int(num_groups.sum())),
         cache_bytes=cache_bytes,

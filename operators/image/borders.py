@@ -180,6 +180,14 @@ class Bars(NamedTuple):
         return cls(top / full_height, bottom / full_height, left / full_width, right / full_width)
 
 
+def size_with_bars(height: int, width: int, geometry: str | None) -> tuple[int, int]:
+    """Return an image's height and width, given those of its content, and the score ``crop``."""
+    if not geometry:
+        return height, width
+    _, left, top = geometry.split("+")
+    return height + 2 * int(top), width + 2 * int(left)  # Opposite bars are equally wide.
+
+
 def find_bars(rgb: Pixels) -> Bars:
     """Return the padding of an image [h, w, 3] uint8. An image of one colour has none.
 

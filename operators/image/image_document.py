@@ -10,10 +10,11 @@ import pyarrow as pa
 from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import CHOICES, CORRECTED, OPTIONAL_INPUTS, SOURCE_TEXTS
+from nextscale.infra.schema import CHOICES, CORRECTED, OPTIONAL_INPUTS, SOURCE_FILE, SOURCE_TEXTS
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.blurred_boxes import read_boxes
+from nextscale.operators.image.borders import size_with_bars
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
@@ -36,12 +37,13 @@ class ImageText(Operator):
     If the row has ``choices`` for its ``text``, the templates are filled with each of them. A
     person's corrected caption is the whole text if no template would contain it.
 
-    The image is cropped by `operators.image.level_image`. A row fails with type
-    ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
-    would be cropped away, ``bad_boxes`` if it is unclear what to blur, ``transform`` if one raises,
-    and ``no_text`` if its text
-    is empty. With ``allow_no_text``, such a ``t2i`` document is the image alone, as if packing had
-    dropped its prompt.
+    The image is cropped by `operators.image.level_image`. If the row has a ``source_file``, it
+    needs no ``bytes``, and the document refers to that file instead of storing pixels.
+
+    A row fails with type ``too_small_for_level`` if its image would have to be enlarged,
+    ``too_elongated`` if too much would be cropped away, ``bad_boxes`` if it is unclear what to
+    blur, ``transform`` if one raises, and ``no_text`` if its text is empty. With ``allow_no_text``,
+    such a ``t2i`` document is the image alone, as if packing had dropped its prompt.
 
     Raises ValueError for an unknown level, for ``jpeg_quality`` or ``max_cropped`` out of range,
     and for templates whose fields are not column names.
@@ -110,6 +112,11 @@ class ImageText(Operator):
         return tuple(dict.fromkeys(columns))
 
     @property
+    def changes_pixels(self) -> bool:
+        """Whether images are transformed or blurred, and not only cropped and resized."""
+        return bool(self.transforms or self.blur_boxes)
+
+    @property
     def transform_columns(self) -> tuple[str, ...]:
         """The distinct columns that the transforms read."""
         return tuple(dict.fromkeys(name for item in self.transforms for name in item.reads))
@@ -145,15 +152,26 @@ class ImageText(Operator):
             raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
         text[CHOICES] = _fill_choices(templates, row)
 
-        boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
-        change = chain_transforms(self.transforms, row)
-        cropped = self._cropper.of_file(data.as_py(), row.get("crop"), boxes, change)
-        image = {"kind": "image"} | cropped | sample
+        image = {"kind": "image"} | self._crop_image(row, data) | sample
         text = self._follow_crop(text, image)
 
         if row["task"] == "t2i":
             return self._text_to_image(row, text, image)
         return self._image_to_text(row["sample_id"], text, image)
+
+    def _crop_image(self, row: Mapping[str, Any], data: pa.Scalar) -> dict[str, Any]:
+        """Return the fields of the image's segment, with its pixels or with a reference."""
+        crop = row.get("crop")
+        reference = row.get(SOURCE_FILE)
+        if reference is None:
+            boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
+            change = chain_transforms(self.transforms, row)
+            return self._cropper.of_file(data.as_py(), crop, boxes, change)
+
+        assert not self.changes_pixels, "a reference cannot describe a changed image"
+        full = size_with_bars(reference["height"], reference["width"], crop)
+        settings = {"crop": crop, "level": self.level, "jpeg_quality": self.jpeg_quality}
+        return self._cropper.of_size(full, crop) | {SOURCE_FILE: reference | settings}
 
     def _text_templates(self, row: Mapping[str, Any]) -> tuple[str, ...]:
         """Return the templates of a row's text, which always contain a corrected caption."""

@@ -24,7 +24,7 @@ class Phase(PhaseSpec, Table):
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
         """Return the stored record, with the current path of its source if it contains one."""
-        if "path" not in old.metadata:
+        if "path" not in self.metadata:
             return old
-        # The source may have moved, and the view `results` locates files by this path.
+        # The source may have moved, and documents and the view `results` locate files by this path.
         return replace(old, metadata=old.metadata | {"path": self.metadata["path"]})

@@ -18,7 +18,7 @@ import pyarrow as pa
 import xxhash
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import CHOICES, DOCUMENTS, OPTIONAL_INPUTS, digest
+from nextscale.infra.schema import DOCUMENTS, OPTIONAL_INPUTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
@@ -77,9 +77,9 @@ def _without_null(row: tuple[object, ...], index: int) -> tuple[object, ...]:
     return row if row[index] is not None else row[:index] + row[index + 1 :]
 
 
-def _without_empty_choices(segment: dict[str, object]) -> dict[str, object]:
-    """Remove an empty `CHOICES` field from a document segment, so that it is not hashed."""
-    return {name: value for name, value in segment.items() if value or name != CHOICES}
+def _without_empty_options(segment: dict[str, object]) -> dict[str, object]:
+    """Remove a document segment's empty `OPTIONAL_INPUTS`, so that they are not hashed."""
+    return {name: value for name, value in segment.items() if value or name not in OPTIONAL_INPUTS}
 
 
 def _serializable_values(column: pa.ChunkedArray) -> list[object]:
@@ -88,11 +88,11 @@ def _serializable_values(column: pa.ChunkedArray) -> list[object]:
     Float vectors are replaced by a hash of their bytes, because formatting them would be slow.
     """
     if column.type == DOCUMENTS.field("segments").type:
-        # A segment gets the same hash whether its alternative captions are empty or absent.
+        # A segment gets the same hash whether its optional fields are empty or absent.
         documents = column.to_pylist()
         for index, segments in enumerate(documents):
             if segments:
-                documents[index] = [_without_empty_choices(segment) for segment in segments]
+                documents[index] = [_without_empty_options(segment) for segment in segments]
         return documents
 
     is_vector = pa.types.is_list(column.type) and pa.types.is_floating(column.type.value_type)

@@ -11,8 +11,8 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
+from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, load_split
-from nextscale.pipelines.stages.inputs import DocumentInput
 from nextscale.pipelines.stages.pack.noise_variants import check_metadata, has_images, vocabulary_of
 from nextscale.pipelines.stages.pack.pack import validation_packs
 from nextscale.pipelines.stages.pack.prefixes import identify_prefix

@@ -342,6 +342,8 @@ def build_image_documents(
     determine the ``doc_id``. The other arguments and the errors are as for `score_images`.
     """
     settings, options = _split_options(ImageDocuments, settings, options)
+    if "store_pixels" in settings:
+        raise ConfigError("`store_pixels` is for recipes, and rows keep their pixels: remove it")
     documents = {"level": codes.level, **settings}
     recipe = _build_recipe(ImageRecipe, documents=documents, tokenizer=codes.tokenizer)
     document = document_operator(recipe, crop_bars=crop_bars)

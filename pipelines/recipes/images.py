@@ -84,6 +84,9 @@ class ImageDocuments(LevelDocuments):
     # Your functions that change each image in documents and exports, as `module:function` or as a
     # section with `use`.
     transforms: tuple[Transform | str, ...] = ()
+    # Whether each document stores its image, for a source that is slow or will be deleted. By
+    # default, it refers to the source's file where it can, which needs a tenth of the space.
+    store_pixels: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()

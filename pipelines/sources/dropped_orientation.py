@@ -34,15 +34,14 @@ _ORIENTATIONS = (
 )
 
 
-def restore_orientation(data: bytes, metadata: str | None) -> bytes:
-    """Insert the EXIF orientation from a sample's metadata into its image file.
+def restore_orientation(data: bytes, orientation: int) -> bytes:
+    """Insert an EXIF orientation into an image file.
 
     Args:
         data: An encoded image. It is returned unchanged if it already has an EXIF block, or if it
             is not a JPEG, PNG or WebP.
-        metadata: The sample's metadata as JSON, in the layout of img2dataset.
+        orientation: The result of `orientation_in_metadata`.
     """
-    orientation = _orientation_in_metadata(metadata)
     if orientation == _UPRIGHT:
         return data
     # Pillow is imported late, because commands that only read tables also import this module.
@@ -68,10 +67,10 @@ def restore_orientation(data: bytes, metadata: str | None) -> bytes:
 
 def has_dropped_orientation(metadata: str | None) -> bool:
     """Return whether `restore_orientation` may change the file of a sample with this metadata."""
-    return _orientation_in_metadata(metadata) != _UPRIGHT
+    return orientation_in_metadata(metadata) != _UPRIGHT
 
 
-def _orientation_in_metadata(metadata: str | None) -> int:
+def orientation_in_metadata(metadata: str | None) -> int:
     """Return the EXIF orientation (1 to 8) that img2dataset has recorded, or upright by default."""
     if not metadata or "Image Orientation" not in metadata:
         return _UPRIGHT

@@ -65,9 +65,9 @@ def read_files(
             in_source.append((i, uri, offset, length))
 
     if in_source:
-        _read_ranges(source.storage, in_source, data, errors)
+        read_ranges(source.storage, in_source, data, errors)
     if downloaded:
-        _read_ranges(Storage(source.workspace), downloaded, data, errors)
+        read_ranges(Storage(source.workspace), downloaded, data, errors)
 
 
 def outside_error(source: Source, uri: str) -> dict[str, str] | None:
@@ -83,7 +83,7 @@ def outside_error(source: Source, uri: str) -> dict[str, str] | None:
     return failure("load", "outside_source", message)
 
 
-def _read_ranges(
+def read_ranges(
     storage: Storage,
     ranges: Sequence[tuple[int, str, int, int | None]],
     data: list[bytes | None],

@@ -1,4 +1,4 @@
-"""The inputs of phases: all samples, kept samples, or documents.
+"""The inputs of phases: all samples, or kept samples.
 
 Each input implements `engine.phase_spec.Input`. Its method ``part`` returns the versions on which a
 part depends, ``rows`` cheaply lists the part's rows, and ``load`` adds the large data for a batch.
@@ -10,7 +10,6 @@ each part into slices (see `sources.parts`).
 
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -23,14 +22,11 @@ from nextscale.infra.schema import (
     AMENDMENTS,
     CAPTIONS,
     CONTENT_HASHES,
-    DOCUMENTS,
     OVERRIDE,
     SAMPLES,
-    TOKENS,
     doc_id,
 )
 from nextscale.infra.sql.queries import connect_in_memory
-from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, group_by_source
 from nextscale.pipelines.decisions.columns import EMBEDDING
@@ -42,7 +38,6 @@ from nextscale.pipelines.sources.contents import identify_contents
 from nextscale.pipelines.sources.parts import DatasetPart, slices_of
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
-from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, KNOWN_IMAGES
 
 # Gates do not need these large score columns, so they are not read.
 _LARGE = (
@@ -464,106 +459,3 @@ class KeptInput:
             return rows.drop_columns(["_part"])
         source = self.parts[rows["_part"][0].as_py()].source
         return read_media(source, rows.drop_columns(["_part"]))
-
-
-@dataclass(frozen=True)
-class DocumentInput:
-    """The rows of a table of documents, in their stored order."""
-
-    documents: TableRecord
-    columns = tuple(DOCUMENTS.names)
-    is_remote = False  # Documents are in the workspace.
-
-    def part(self, number: int) -> InputPart:
-        """Return the stable name and the version of a part of the documents."""
-        part = self.documents.parts[number]
-        return InputPart(part.origin, (part.version,))
-
-    def rows(self, storage: Storage, part: int) -> pa.Table:
-        """List a part's documents without their content. ``_part`` and ``_row`` locate each one."""
-        rows = storage.read_table(without_media(self.documents.path(part)), ["doc_id", "error"])
-        rows = rows.append_column("_row", pa.array(range(len(rows)), pa.int32()))
-        rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
-        return rows.append_column(FILE_VERSION, row_versions(storage, self.documents, part))
-
-    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Read the complete documents at the positions in the columns ``_part`` and ``_row``."""
-        if not len(rows):
-            schema = pa.schema([field.remove_metadata() for field in DOCUMENTS])
-            return schema.empty_table()
-
-        tables = []
-        for part in pc.unique(rows["_part"]).to_pylist():
-            numbers = rows.filter(pc.equal(rows["_part"], part))["_row"].to_pylist()
-            tables.append(storage.read_rows(self.documents.path(part), numbers))
-        return pa.concat_tables(tables)
-
-
-@dataclass(frozen=True)
-class FeaturesInput(DocumentInput):
-    """Documents with the stored output of the tokenizer's encoder."""
-
-    features: TableRecord  # It must be up to date, so that its rows have the same positions.
-
-    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Read documents, and append IMAGE_FEATURES."""
-        loaded = super().load(storage, rows)
-        if not len(rows):
-            return loaded
-        path = self.features.path(rows["_part"][0].as_py())
-        stored = storage.read_rows(path, rows["_row"].to_pylist())
-        assert stored["doc_id"].equals(loaded["doc_id"])
-        return loaded.append_column(IMAGE_FEATURES, stored[IMAGE_FEATURES])
-
-
-@dataclass(frozen=True)
-class KnownCodesInput(DocumentInput):
-    """Documents with image codes from existing tokens, so that no image is tokenized twice."""
-
-    # Pairs of a table of documents from the same sources, and the table with its tokens.
-    known: tuple[tuple[TableRecord, TableRecord], ...]
-
-    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Read documents, and append KNOWN_IMAGES with the codes of already tokenized images.
-
-        The column is null unless a tokenized document has exactly the same image segments.
-        """
-        loaded = super().load(storage, rows)
-        if not self.known or not len(rows):
-            return loaded
-        part = rows["_part"][0].as_py()
-        wanted_ids = {tuple(ids) for ids in loaded["sample_ids"].to_pylist()}
-
-        # Find the tokenized documents with the same samples, and map their images to their codes.
-        codes_by_images: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
-        for documents, tokens in self.known:
-            id_table = storage.read_table(without_media(documents.path(part)), ["sample_ids"])
-            positions = [
-                i
-                for i, ids in enumerate(id_table["sample_ids"].to_pylist())
-                if tuple(ids) in wanted_ids
-            ]
-            # Both tables are sorted by document id, so their rows have the same positions.
-            originals = storage.read_rows(documents.path(part), positions)["segments"].to_pylist()
-            tokenized = storage.read_rows(tokens.path(part), positions)["segments"].to_pylist()
-            for segments, token_segments in zip(originals, tokenized, strict=True):
-                if token_segments:  # A failed document has none.
-                    codes_by_images[_images_key(segments)] = _image_segments(token_segments)
-
-        row_codes = [
-            codes_by_images.get(_images_key(segments))
-            for segments in loaded["segments"].to_pylist()
-        ]
-        return loaded.append_column(
-            KNOWN_IMAGES, pa.array(row_codes, TOKENS.field("segments").type)
-        )
-
-
-def _image_segments(segments: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
-    """Return the image segments of a document. A failed document (None) has none."""
-    return [segment for segment in segments or () if segment["kind"] == "image"]
-
-
-def _images_key(segments: list[dict[str, Any]] | None) -> tuple[Any, ...]:
-    """Return a hashable key that is equal for documents with identical image segments."""
-    return tuple(tuple(image.values()) for image in _image_segments(segments))

@@ -35,6 +35,7 @@ from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.document_pixels import require_pixels
 from nextscale.pipelines.tools.reports.contact_sheets import PICK_ORDER, read_samples
 
 MAX_TOGETHER = 64  # At most this many images per place are compared with each other.
@@ -157,25 +158,26 @@ def list_document_images(
     An image's id is its location "PART/ROW/SEGMENT", and its place is its document's id.
     """
     con.execute("CREATE TEMP TABLE images (sample_id VARCHAR, place VARCHAR, embedding FLOAT[])")
-    parts = ((storage, documents.path(part), part) for part in range(len(documents.parts)))
+    parts = ((storage, documents, part) for part in range(len(documents.parts)))
     for rows in parallel_map(_embed_images, parts):
         con.register("embedded", rows)
         con.execute("INSERT INTO images FROM embedded")
 
 
-def _embed_images(storage: Storage, path: str, part: int) -> pa.Table:
+def _embed_images(storage: Storage, record: TableRecord, part: int) -> pa.Table:
     """Return (sample_id, place, embedding) for each image in one Parquet file of documents.
 
     An image's id is "PART/ROW/SEGMENT". Its place, which groups related images, is its document id.
     """
-    documents = storage.read_table(path, ["doc_id", "segments"])
+    documents = storage.read_table(record.path(part), ["doc_id", "error", "segments"])
     tables = []
     # An empty file still runs one batch, which gives the result its schema.
     for start in range(0, max(len(documents), 1), FILE_ROWS):
         ids = []
         places = []
         images = []
-        for row, document in enumerate(documents.slice(start, FILE_ROWS).to_pylist(), start):
+        loaded = require_pixels(storage, record, documents.slice(start, FILE_ROWS))
+        for row, document in enumerate(loaded.to_pylist(), start):
             for number, segment in enumerate(document["segments"] or ()):
                 if segment["kind"] == "image":
                     ids.append(f"{part}/{row}/{number}")
@@ -212,7 +214,8 @@ def read_document_images(
     for part, group in itertools.groupby(locations, key=lambda location: location[0]):
         part_locations = list(group)
         row_numbers = [row for _, row, _ in part_locations]
-        rows = storage.read_rows(documents.path(part), row_numbers).to_pylist()
+        stored = storage.read_rows(documents.path(part), row_numbers)
+        rows = require_pixels(storage, documents, stored).to_pylist()
         for (_, row, segment), document in zip(part_locations, rows, strict=True):
             yield {
                 "sample_id": f"{part}/{row}/{segment}",

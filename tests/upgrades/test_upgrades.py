@@ -260,3 +260,19 @@ def test_an_upgrade_is_refused_during_a_run_and_marks_all_sources():
 def test_each_format_that_is_upgraded_has_an_archive():
     archives = sorted(path.name for path in earlier.ARCHIVES.glob("*.tar.xz"))
     assert archives == [f"format-{number}.tar.xz" for number in range(OLDEST_FORMAT, FORMAT)]
+
+
+@pytest.mark.parametrize("format_number", [8])
+@pytest.mark.usefixtures("without_summaries")
+def test_only_compaction_drops_the_jpegs_and_it_keeps_the_packs(server):
+    images = "SELECT unnest(segments) AS segment FROM documents WHERE dataset = 'photos'"
+    count_jpegs = f"SELECT count(segment.image) FROM ({images})"
+    shards = {path: path.read_bytes() for path in Path("workspace/packs").rglob("*.tar")}
+    with patch.object(MosaicNetwork, "encode", side_effect=AssertionError("it is encoded again")):
+        command("pack", "photos.yaml")
+        [num_jpegs] = select(count_jpegs)
+        command("workspace", "compact", "photos.yaml")
+    assert select(count_jpegs) == [0]
+    assert select(f"SELECT count(segment.source_file) FROM ({images})") == [num_jpegs] != [0]
+    assert {path: path.read_bytes() for path in shards} == shards
+    assert server.answered == []

@@ -14,6 +14,7 @@ from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.dropped_orientation import (
     has_dropped_orientation,
+    orientation_in_metadata,
     restore_orientation,
 )
 from nextscale.pipelines.sources.fields import find_value
@@ -121,7 +122,7 @@ class Images(Modality):
             for i, metadata in enumerate(rows["metadata"].to_pylist()):
                 image = data[i]
                 if image is not None:
-                    data[i] = restore_orientation(image, metadata)
+                    data[i] = restore_orientation(image, orientation_in_metadata(metadata))
         return [data]
 
     def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:

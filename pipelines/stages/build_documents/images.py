@@ -1,19 +1,26 @@
 """The stage `build_documents` for images: a cropped image and its text (paper, 5.1 and 5.2)."""
 
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
-from nextscale.infra.schema import DOCUMENTS
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.schema import DOCUMENTS, SOURCE_FILE
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.sources.parts import dataset_parts
+from nextscale.pipelines.sources import document_pixels
+from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run, score_columns
-from nextscale.pipelines.stages.inputs import DocumentTasks
+from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import UsableChoicesInput, variant_conditions
 from nextscale.pipelines.stages.recaption.images import CaptionedImages
 
@@ -71,7 +78,7 @@ def document_phase(
     operator = document_operator(recipe, crop_bars=crop_bars)
 
     tasks = document_tasks(recipe)
-    return Phase(
+    phase = Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
@@ -96,3 +103,70 @@ def document_phase(
             "inversion": section.inversion,
         },
     )
+    return _refer_to_sources(recipe, phase, score_columns(recipe, curated, document_pixels.SCORES))
+
+
+def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -> Phase:
+    """Return the phase with references instead of pixels, unless the recipe needs the pixels."""
+    section = recipe.documents
+    if section.store_pixels or section.operator.changes_pixels or not scores.names:
+        return replace(phase, metadata=phase.metadata | {document_pixels.ROOTS: {}})
+
+    # Replacing stored pixels reads all sources again, so it waits for `workspace compact`.
+    old = stored(recipe.storage, phase)
+    if old and old.row_spec == phase.row_spec and document_pixels.ROOTS not in old.metadata:
+        return phase
+
+    assert isinstance(phase.input, KeptInput)
+    roots = {source.name: source.storage.root for source in recipe.sources}
+    return replace(
+        phase,
+        input=ReferringInput(phase.input, scores),
+        metadata=phase.metadata | {document_pixels.ROOTS: roots},
+    )
+
+
+@dataclass(frozen=True)
+class ReferringInput:
+    """Kept images with the column `SOURCE_FILE`. Only those in which it is null are read."""
+
+    kept: KeptInput
+    scores: ScoreColumns  # The scores that references need.
+
+    @property
+    def parts(self) -> tuple[DatasetPart, ...]:
+        return self.kept.parts
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (*self.kept.columns, SOURCE_FILE)
+
+    @property
+    def is_remote(self) -> bool:
+        return self.kept.is_remote
+
+    def part(self, number: int) -> InputPart:
+        """Return a part's stable name, and the versions of everything that it is computed from."""
+        origin, versions = self.kept.part(number)
+        return InputPart(origin, (*versions, *self.scores.versions(self.parts[number])))
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return a part's kept samples with their references, in reading order."""
+        dataset_part = self.parts[part]
+        rows = self.kept.rows(storage, part)
+        ids = rows["sample_id"]
+        scores = {
+            name: self.scores.read(storage, dataset_part, name, ids) for name in self.scores.names
+        }
+        created = document_pixels.describe_files(dataset_part.source, rows, scores)
+        return rows.append_column(SOURCE_FILE, created)
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append ``bytes``, which is null for the rows that have a reference."""
+        must_read = rows[SOURCE_FILE].is_null()
+        referring = rows.filter(pc.invert(must_read)).drop_columns(["_part"])
+        tables = [referring.append_column("bytes", pa.nulls(len(referring), pa.large_binary()))]
+        if len(referring) < len(rows):
+            tables.append(self.kept.load(storage, rows.filter(must_read)))
+        loaded = pa.concat_tables(tables)
+        return loaded.take(pc.index_in(rows["doc_id"], loaded["doc_id"].combine_chunks()))

@@ -15,6 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.document_pixels import with_pixels
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
@@ -124,12 +125,12 @@ def _sample_images(storage: Storage, documents: TableRecord) -> list[bytes]:
         # Literals let DuckDB skip the row groups without a chosen document.
         chosen = ", ".join(literal(doc_id) for (doc_id,) in ids) or "NULL"
         rows = con.sql(
-            "SELECT list_transform(list_filter(segments, lambda s: s.kind = 'image'), "
-            f"lambda s: s.image) FROM {table} WHERE doc_id IN ({chosen}) ORDER BY {order}"
-        ).fetchall()
+            f"SELECT error, segments FROM {table} WHERE doc_id IN ({chosen}) ORDER BY {order}"
+        ).to_arrow_table()
 
     numbered: list[tuple[int, bytes]] = []
-    for (images,) in rows:
+    for segments in with_pixels(storage, documents, rows)["segments"].to_pylist():
+        images = [segment["image"] for segment in segments or () if segment["kind"] == "image"]
         numbered.extend(enumerate(images))
     numbered.sort(key=lambda pair: pair[0])
     distinct = list(dict.fromkeys(data for _, data in numbered))

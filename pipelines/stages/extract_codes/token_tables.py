@@ -12,7 +12,11 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
-from nextscale.pipelines.stages.inputs import DocumentInput, FeaturesInput, KnownCodesInput
+from nextscale.pipelines.stages.extract_codes.document_inputs import (
+    DocumentInput,
+    FeaturesInput,
+    KnownCodesInput,
+)
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.extract_features import ExtractFeatures
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

@@ -22,13 +22,16 @@ from nextscale.infra.cards import URL_SECRETS
 from nextscale.infra.errors import StorageError
 from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.columns import without_pack_limits
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.sources.document_pixels import require_pixels
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 from nextscale.pipelines.sources.look_up import CREDIT_KEYS, LICENCE_KEYS
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.build_documents.images import ReferringInput
 from nextscale.pipelines.tools.export.messages import MESSAGES, to_messages
 
 ALL_FIELDS = ("all",)
@@ -74,6 +77,7 @@ class Inputs:
     settings: Settings
     schema: pa.Schema  # The schema of the exported rows.
     phase: PhaseSpec  # The phase that computes the documents.
+    documents: TableRecord  # The table that it has computed.
     probe: ClipProbe | None  # The video decoder's settings, if clips are exported.
     held_out: tuple[str, ...]  # The files that list the held-out samples.
 
@@ -127,7 +131,7 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
     elif settings.images == "original":
         documents = _original_documents(inputs, job, samples)
     else:
-        documents = _stored_documents(inputs.storage, job)
+        documents = _stored_documents(inputs, job, samples)
 
     for document in documents:
         # A multi-turn edit is one document with several samples. Each becomes its own example.
@@ -200,11 +204,14 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     return exported
 
 
-def _stored_documents(storage: Storage, job: ExportJob) -> Iterator[Row]:
-    """Yield the stored documents of a shard that did not fail."""
-    with storage.open(job.documents) as file:
+def _stored_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
+    """Yield the stored documents of a shard that have an exported sample and did not fail."""
+    with inputs.storage.open(job.documents) as file:
         for batch in pq.ParquetFile(file).iter_batches(_READ_ROWS):
-            yield from (document for document in batch.to_pylist() if not document["error"])
+            ids = batch["sample_ids"].to_pylist()
+            is_exported = [any(id_ in samples for id_ in row_ids) for row_ids in ids]
+            rows = pa.table(batch).filter(pc.and_(pa.array(is_exported), batch["error"].is_null()))
+            yield from require_pixels(inputs.storage, inputs.documents, rows).to_pylist()
 
 
 def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
@@ -213,7 +220,9 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     phase = inputs.phase
     stored = storage.read_table(job.documents, ["doc_id", "sample_ids"]).to_pylist()
     doc_ids = [row["doc_id"] for row in stored if any(id_ in samples for id_ in row["sample_ids"])]
-    rows = phase.input.rows(storage, job.number)
+    # Originals need all files, also those to which documents only refer.
+    kept = phase.input.kept if isinstance(phase.input, ReferringInput) else phase.input
+    rows = kept.rows(storage, job.number)
     rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(doc_ids, pa.string())))
 
     # `_read_samples` adds "sha256" if an image may have changed unnoticed. Web pages need no check
@@ -225,7 +234,7 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     operator = replace(operator, originals=True)
 
     for start in range(0, len(rows), _READ_ROWS):
-        batch = phase.input.load(storage, rows.slice(start, _READ_ROWS))
+        batch = kept.load(storage, rows.slice(start, _READ_ROWS))
         if must_check_hashes:
             _require_scored(batch, samples)
         batch = operator(batch)
@@ -261,7 +270,7 @@ def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
         if current_hashes != scored_hashes:
             raise StorageError(
                 f"an image of {sample['key']} has changed since it was scored: restore it, or "
-                "`touch` the table that names it and run `nextscale curate` again"
+                "give the new file another name and run `nextscale curate` again"
             )
 
 

@@ -372,6 +372,7 @@ def _plan(
         settings=settings,
         schema=row_schema(settings, [score_fields[name] for name in settings.scores]),
         phase=document_phase,
+        documents=documents,
         probe=probe,
         held_out=tuple(record.path(0) for record in held_out),
     )

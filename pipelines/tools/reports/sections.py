@@ -14,6 +14,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.thresholds import Side, Threshold, thresholds
 from nextscale.pipelines.decisions.values import value_sql
+from nextscale.pipelines.sources.document_pixels import with_pixels
 from nextscale.pipelines.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.summary.funnel import is_kept
 from nextscale.pipelines.summary.mix import TASK_BY_TOPIC, Share, load_mix
@@ -248,7 +249,10 @@ def crop_section(
     choices = []
     crop_thumbnails = []
     for cropped_fraction, part, row in strongest:
-        [segments] = storage.read_rows(documents.path(part), [row])["segments"].to_pylist()
+        document = with_pixels(storage, documents, storage.read_rows(documents.path(part), [row]))
+        [segments] = document["segments"].to_pylist()
+        if segments is None:  # The file has changed, or is missing.
+            continue
         image = max(segments, key=lambda segment: segment["cropped"] or 0)
         choices.append(Choice(image["sample_id"], f"{cropped_fraction:.0%}"))
         rgb = shrink(decode(image["image"]).rgb, THUMBNAIL)

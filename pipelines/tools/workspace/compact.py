@@ -1,8 +1,11 @@
-"""Merge the small parts of a dataset that has grown incrementally.
+"""Merge the small parts of a dataset that has grown incrementally, and drop needless pixels.
 
-No row is recomputed. Afterwards, the tables have the same parts as if the dataset had been created
-in a single run.
+Afterwards, the tables have the same parts as if the dataset had been created in a single run. No
+model runs again. If an earlier version has stored the JPEGs of plain images, their documents now
+refer to the source, and each image is read once to confirm that its tokens are still right.
 """
+
+from dataclasses import asdict, replace
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
@@ -10,11 +13,13 @@ from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import load_versions
 from nextscale.infra.tables.versions import unfinished_work
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, open_session, run
+from nextscale.pipelines.sources.document_pixels import ROOTS
 from nextscale.pipelines.sources.index import compact
 from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.summary.result import RunResult
@@ -76,6 +81,15 @@ def _compact_sources(recipe: Recipe) -> None:
         for source in recipe.sources:
             for kind in (recipe.index_kind(source), Tables.ARCHIVES):
                 compact(recipe.storage, source, kind.of(source.name))
+        _release_pixels(recipe.storage, recipe.dataset)
+
+
+def _release_pixels(storage: Storage, dataset: str) -> None:
+    """Let the next run replace the JPEGs that a version without references has stored."""
+    for path, record in load_versions(storage, Tables.DOCUMENTS.of(dataset)).items():
+        if ROOTS not in record.metadata:
+            released = replace(record, metadata=record.metadata | {ROOTS: {}})
+            storage.write_json(path, asdict(released))
 
 
 def _find_stopped_table(storage: Storage) -> str | None:

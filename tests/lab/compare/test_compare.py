@@ -13,7 +13,7 @@ from nextscale.examples.demo import shapes
 from nextscale.lab.compare.variants import load_experiment
 from nextscale.pipelines.engine.tasks import as_ray_task
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.stages.inputs import KnownCodesInput
+from nextscale.pipelines.stages.extract_codes.document_inputs import KnownCodesInput
 from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

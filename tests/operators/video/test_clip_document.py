@@ -89,6 +89,7 @@ def test_texts_and_kept_frames_alternate() -> None:
     }
     assert image == {
         "choices": None,
+        "source_file": None,
         "kind": "image",
         "text": None,
         "image": b"jpeg 0",

@@ -240,6 +240,8 @@ class Driver:
             operators = ["perceptual_hash", scores | column]
             near = {} if settings.finds_near_duplicates else {"max_difference": 1}
             documents = {"level": media.LEVEL}
+        if self.layout.media == "image":
+            documents["store_pixels"] = settings.stores_pixels
 
         rules = [{"name": "quality", "keep": f"quality >= {settings.min_quality}"}]
         if settings.rejects_duplicates:

@@ -78,6 +78,7 @@ class Settings:
     has_gate: bool = True  # Whether the second score group skips the rows with a low quality.
     joins_captions: bool = False  # Whether the published captions replace those of the rows.
     has_subset: bool = False
+    stores_pixels: bool = False  # Otherwise, documents refer to the images that are in files.
     publishes_in_delta: bool = False  # If so, the table of captions keeps its earlier versions.
     model: str | None = None  # If this is set, a server captions the images, or judges the edits.
     prompt: str = "Be brief."  # It may contain the sample's {caption} as a hint.

@@ -31,6 +31,7 @@ SETTINGS = {
     "has_gate": (True, False),
     "joins_captions": (False, True),
     "has_subset": (False, True),
+    "stores_pixels": (False, True),
     "publishes_in_delta": (False, True),
     "model": ("first", "second", None),
     "prompt": ("Use this hint: {caption}", "Be brief.", "Be precise."),

@@ -234,7 +234,9 @@ class Model:
             is_forgotten = isinstance(marker, Question) and self.is_forgotten(marker.contents[-1])
             assert not is_forgotten, f"the answer to the forgotten {marker} is in {files}"
         expected = {sample.row.caption for sample in self.samples}
-        expected.update(sample.row.content for sample in self.samples if sample.repeats)
+        layout = self.inputs.layout
+        if self.settings.stores_pixels or not (layout.has_named_files or layout.has_paths):
+            expected.update(sample.row.content for sample in self.samples if sample.repeats)
         assert_equal("lost markers", expected - files_by_marker.keys(), set())
 
     def check_items(self, media: str, files_by_marker: dict) -> None:

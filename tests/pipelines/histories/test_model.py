@@ -229,7 +229,8 @@ replay(History("image_folder", operations), Path(sys.argv[1]))
 
 
 def test_the_scanner_finds_a_sample_wherever_it_is_stored(tmp_path):
-    operations = [("add_file", "file-1", 3), ("pack", "outdated=stop"), ("export", "webdataset")]
+    operations = [("change_setting", "stores_pixels", True), ("add_file", "file-1", 3)]
+    operations += [("pack", "outdated=stop"), ("export", "webdataset")]
     replay(History("image_folder", operations), tmp_path)
 
     # A marker is the number that an image encodes, or a caption.

@@ -100,6 +100,7 @@ CLIP_CASES = [
 ]
 REFUSED = [
     ("documents", "pool", {}),
+    ("documents", "store_pixels", False),
     ("frames", "pool", {}),
     ("balance", "max_repeats", 2),
     ("pack", "repeats", 2),

@@ -11,7 +11,11 @@ import pytest
 from PIL import Image, ImageOps
 
 from nextscale.infra.image.pixels import decode
-from nextscale.pipelines.sources.dropped_orientation import _ORIENTATIONS, restore_orientation
+from nextscale.pipelines.sources.dropped_orientation import (
+    _ORIENTATIONS,
+    orientation_in_metadata,
+    restore_orientation,
+)
 from nextscale.pipelines.sources.source import Source
 
 
@@ -19,6 +23,10 @@ def encode(image, format_, **options):
     buffer = io.BytesIO()
     image.save(buffer, format_, **options)
     return buffer.getvalue()
+
+
+def restore(data, metadata):
+    return restore_orientation(data, orientation_in_metadata(metadata))
 
 
 def metadata(turn):
@@ -33,7 +41,7 @@ def test_the_orientation_is_restored_from_the_metadata(photos, format_, options)
     image = Image.open(io.BytesIO((photos / "coffee.png").read_bytes())).resize((61, 40))
     plain = encode(image.convert("RGB"), format_, **options)
     for orientation, orientation_name in enumerate(_ORIENTATIONS, 1):
-        restored = restore_orientation(plain, metadata(orientation_name))
+        restored = restore(plain, metadata(orientation_name))
         # 0x0112 is the EXIF tag for the orientation.
         assert Image.open(io.BytesIO(restored)).getexif().get(0x0112, 1) == orientation
         expected = ImageOps.exif_transpose(Image.open(io.BytesIO(restored)))
@@ -44,7 +52,7 @@ def test_the_orientation_is_restored_from_the_metadata(photos, format_, options)
         return
     rgba_image = image.convert("RGBA").rotate(30, fillcolor=(0, 0, 0, 0))
     transparent = encode(rgba_image, format_, **options)
-    decoded = decode(restore_orientation(transparent, metadata("Rotated 180")))
+    decoded = decode(restore(transparent, metadata("Rotated 180")))
     np.testing.assert_array_equal(decoded.rgb, decode(transparent).rgb[::-1, ::-1])
 
 
@@ -54,7 +62,7 @@ def test_images_without_a_dropped_orientation_are_unchanged(jpegs):
     with_exif = encode(Image.new("RGB", (9, 9)), "JPEG", exif=exif)
     rotation_metadata = metadata("Rotated 90 CW")
     # An image that has kept its orientation must not be rotated twice.
-    assert restore_orientation(with_exif, rotation_metadata) == with_exif
+    assert restore(with_exif, rotation_metadata) == with_exif
     for text in (
         None,
         "{}",
@@ -66,8 +74,8 @@ def test_images_without_a_dropped_orientation_are_unchanged(jpegs):
         json.dumps({"note": "Image Orientation"}),
         metadata("unknown"),
     ):
-        assert restore_orientation(jpegs[0], text) == jpegs[0]
-    assert restore_orientation(b"GIF89a", rotation_metadata) == b"GIF89a"
+        assert restore(jpegs[0], text) == jpegs[0]
+    assert restore(b"GIF89a", rotation_metadata) == b"GIF89a"
 
 
 def test_images_in_a_tar_of_img2dataset_are_rotated(tmp_path, workspace, jpegs, index, fetched):

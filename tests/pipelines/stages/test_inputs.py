@@ -26,8 +26,8 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.inputs import (
-    DocumentInput,
     DocumentTasks,
     KeptInput,
     SampleInput,

@@ -17,6 +17,7 @@ from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.sources.document_pixels import require_pixels
 from nextscale.pipelines.summary.counts import is_large
 from nextscale.pipelines.summary.subset import spread
 from nextscale.tokenize_offline.codes import decode, per_scale, read_stored
@@ -121,22 +122,24 @@ def find_images(
             f"WHERE {condition} ORDER BY doc_id"
         ).to_arrow_table()
         stored = con.sql(
-            f"SELECT doc_id, list_transform({images}, lambda s: s.image) AS images, "
-            "substr(coalesce(list_filter(segments, lambda s: s.kind = 'text')[1].text, ''), 1, "
-            f"{TEXT_CHARACTERS}) AS text FROM {scan(storage, documents)} WHERE {condition}"
+            f"SELECT doc_id, error, segments FROM {scan(storage, documents)} WHERE {condition}"
         ).to_arrow_table()
 
-    originals = {row["doc_id"]: row for row in stored.to_pylist()}
+    loaded = require_pixels(storage, documents, stored).to_pylist()
+    originals = {row["doc_id"]: row["segments"] for row in loaded}
     coded_images = []
     for row in coded.to_pylist():
         # If the document is missing or has another number of images, `zip` raises ValueError.
-        document = originals.get(row["doc_id"], {"images": [], "text": ""})
+        segments = originals.get(row["doc_id"]) or ()
+        files = [segment["image"] for segment in segments if segment["kind"] == "image"]
+        texts = (segment["text"] or "" for segment in segments if segment["kind"] == "text")
+        text = next(texts, "")[:TEXT_CHARACTERS]
         try:
-            for segment, data in zip(row["images"], document["images"] or [], strict=True):
+            for segment, data in zip(row["images"], files, strict=True):
                 schedule, original = read_stored(data, schedules, tokens.metadata["level"])
                 if str(schedule) != segment["schedule"]:
                     raise ValueError("the stored image has another shape")
-                coded_images.append(_coded_image(row, segment, document["text"], original))
+                coded_images.append(_coded_image(row, segment, text, original))
         except (DecodeError, ValueError):
             raise ConfigError(
                 f"{documents.table} has changed since {tokens.table} was computed (see document "

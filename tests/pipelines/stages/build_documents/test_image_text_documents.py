@@ -30,7 +30,8 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.parts import dataset_parts
-from nextscale.pipelines.stages.inputs import DocumentInput, DocumentTasks, KeptInput, ScoreColumns
+from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
+from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 PROMPTS = ("Describe the image.", "What is in the image?")

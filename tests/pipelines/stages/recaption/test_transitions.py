@@ -13,9 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from nextscale.infra.schema import AMENDMENTS
 from nextscale.infra.image.pixels import encode_jpeg
-from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
+from nextscale.infra.schema import AMENDMENTS, DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -36,7 +35,8 @@ from nextscale.pipelines.recipes.videos import LevelDocuments, TransitionTexts, 
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.build_documents.clips import clip_document_phase
-from nextscale.pipelines.stages.inputs import DocumentInput, KeptInput
+from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
+from nextscale.pipelines.stages.inputs import KeptInput
 from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS, FramesInput, transition_phase
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.chat_server import chat_server, completion
