@@ -25,7 +25,7 @@ from nextscale.pipelines.sources.dropped_orientation import (
     orientation_in_metadata,
     restore_orientation,
 )
-from nextscale.pipelines.sources.media_files import read_ranges
+from nextscale.pipelines.sources.media_files import path_of, read_ranges
 from nextscale.pipelines.sources.source import Errors, Row, Source, failure
 
 ROOTS = "path"
@@ -156,22 +156,32 @@ def _read_files(
     for root, ranges in ranges_by_root.items():
         # The scores have checked the limits for untrusted files, and the hash identifies them.
         read_ranges(SourceStorage(root, max_expansion=np.inf), ranges, files, errors)
-        for index, uri, offset, _ in ranges:
+        for index, *_ in ranges:
             reference = references[index]
             data = restore_orientation(files[index] or b"", reference["orientation"])
             files[index] = data
             if hashlib.sha256(data).hexdigest() != reference["sha256"]:
-                errors[index] = _explain_other_file(f"{root}/{uri}", offset, errors[index])
+                errors[index] = explain_other_file(root, reference, errors[index])
     return files, errors
 
 
-def _explain_other_file(path: str, offset: int, error: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the error for a file that differs from the scored one, given that of reading it."""
-    image = f"the image at byte {offset:,} of {path}" if offset else path
+def explain_other_file(
+    root: str, place: Row, error: Mapping[str, str] | None = None
+) -> dict[str, str]:
+    """Return the error for a file that is not the scored one.
+
+    Args:
+        root: The folder of the source.
+        place: The ``uri`` and the ``offset`` of the image.
+        error: The error from reading the file, if there was one.
+    """
+    uri = place["uri"].removeprefix(WORKSPACE)
+    path = path_of(Storage(root), uri) or uri
+    image = f"the image at {place['offset']:,} in {path}" if place["offset"] else path
     restore = "restore it and run `nextscale workspace retry`"
     if error:
         problem = f"{image} cannot be read ({error['type']})"
-        other_fix = "update the source and run `nextscale curate`"
+        other_fix = "correct the source's `path` or table, and run `nextscale curate`"
         return failure("load", error["type"], f"{problem}: {restore}, or {other_fix}")
     # A run does not notice a new file behind a name in a table, or with the old size and date.
     other_fix = "give the new file another name and run `nextscale curate`"

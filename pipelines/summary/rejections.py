@@ -83,6 +83,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
 _BEFORE_RETRY = {
     "busy_host": "wait for a while",
     "certificate": "install the package ca-certificates",
+    "changed": "restore the file that was scored, which the `error` names",
     "connection": "check the network",
     "crashed": "check that the workers have enough memory",
     "forbidden": "grant the right to read these files",
@@ -386,13 +387,14 @@ def _not_packed_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[
         if not step.startswith(NOT_PACKED):
             continue
         reason = step.removeprefix(f"{NOT_PACKED} ")
-        _, _, type_ = reason.partition(":")
+        stage, _, type_ = reason.partition(":")
+        exports = "" if stage == "load" else "This does not affect exports at full size. "
         fix = "see their `error` in the view `tokens`"
         if type_ in PACK_LIMITS or type_ in _BEFORE_RETRY:
             fix = _FIXES[type_]
         yield (
             f"{count:,} of {num_kept:,} kept samples of {recipe.dataset} are not packed: {reason}\n"
-            f"  This does not affect exports at full size. To pack them, {fix}"
+            f"  {exports}To pack them, {fix}"
         )
 
 

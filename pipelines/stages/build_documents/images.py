@@ -1,20 +1,21 @@
 """The stage `build_documents` for images: a cropped image and its text (paper, 5.1 and 5.2)."""
 
+import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import DOCUMENTS, SOURCE_FILE
+from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, SOURCE_FILE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
+from nextscale.pipelines.engine.job import reusable_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.sources import document_pixels
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
@@ -23,6 +24,8 @@ from nextscale.pipelines.stages.context import Curated, Documents, Run, score_co
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import UsableChoicesInput, variant_conditions
 from nextscale.pipelines.stages.recaption.images import CaptionedImages
+
+_SCORED_HASH = "_sha256"
 
 
 def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> Documents:
@@ -107,31 +110,37 @@ def document_phase(
 
 
 def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -> Phase:
-    """Return the phase with references instead of pixels, unless the recipe needs the pixels."""
-    section = recipe.documents
-    if section.store_pixels or section.operator.changes_pixels or not scores.names:
-        return replace(phase, metadata=phase.metadata | {document_pixels.ROOTS: {}})
-
-    # Replacing stored pixels reads all sources again, so it waits for `workspace compact`.
-    old = stored(recipe.storage, phase)
-    if old and old.row_spec == phase.row_spec and document_pixels.ROOTS not in old.metadata:
-        return phase
-
+    """Return the phase with references instead of pixels, unless the pixels must be stored."""
+    metadata = phase.metadata | {document_pixels.ROOTS: {}}
+    if not scores.names:
+        return replace(phase, metadata=metadata)
     assert isinstance(phase.input, KeptInput)
+    phase = replace(phase, input=ScoredFilesInput(phase.input, scores))
+    if recipe.documents.needs_pixels:
+        return replace(phase, metadata=metadata)
+
+    # An earlier version's JPEGs stay until `workspace compact` has compared them with the sources.
+    old = reusable_record(recipe.storage, phase)
+    if old and document_pixels.ROOTS not in old.metadata:
+        return phase
+    return with_references(recipe, phase)
+
+
+def with_references(recipe: ImageRecipe, phase: Phase) -> Phase:
+    """Return a phase of scored images whose documents refer to the files where they can."""
+    assert isinstance(phase.input, ScoredFilesInput)
     roots = {source.name: source.storage.root for source in recipe.sources}
-    return replace(
-        phase,
-        input=ReferringInput(phase.input, scores),
-        metadata=phase.metadata | {document_pixels.ROOTS: roots},
-    )
+    metadata = phase.metadata | {document_pixels.ROOTS: roots}
+    return replace(phase, input=replace(phase.input, refers=True), metadata=metadata)
 
 
 @dataclass(frozen=True)
-class ReferringInput:
-    """Kept images with the column `SOURCE_FILE`. Only those in which it is null are read."""
+class ScoredFilesInput:
+    """Kept images with the files that were scored: their bytes, or else their `SOURCE_FILE`."""
 
     kept: KeptInput
-    scores: ScoreColumns  # The scores that references need.
+    scores: ScoreColumns  # The tables with `document_pixels.SCORES`.
+    refers: bool = False  # Whether the files with random access are only described.
 
     @property
     def parts(self) -> tuple[DatasetPart, ...]:
@@ -139,7 +148,7 @@ class ReferringInput:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*self.kept.columns, SOURCE_FILE)
+        return (*self.kept.columns, SOURCE_FILE) if self.refers else self.kept.columns
 
     @property
     def is_remote(self) -> bool:
@@ -148,25 +157,44 @@ class ReferringInput:
     def part(self, number: int) -> InputPart:
         """Return a part's stable name, and the versions of everything that it is computed from."""
         origin, versions = self.kept.part(number)
-        return InputPart(origin, (*versions, *self.scores.versions(self.parts[number])))
+        score_versions = self.scores.versions(self.parts[number]) if self.refers else ()
+        return InputPart(origin, (*versions, *score_versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        """Return a part's kept samples with their references, in reading order."""
+        """Return a part's kept samples without their bytes, in reading order."""
         dataset_part = self.parts[part]
         rows = self.kept.rows(storage, part)
         ids = rows["sample_id"]
         scores = {
             name: self.scores.read(storage, dataset_part, name, ids) for name in self.scores.names
         }
-        created = document_pixels.describe_files(dataset_part.source, rows, scores)
-        return rows.append_column(SOURCE_FILE, created)
+        if not self.refers:
+            return rows.append_column(_SCORED_HASH, scores["sha256"])
+        files = document_pixels.describe_files(dataset_part.source, rows, scores)
+        return rows.append_column(_SCORED_HASH, scores["sha256"]).append_column(SOURCE_FILE, files)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Append ``bytes``, which is null for the rows that have a reference."""
+        """Append ``bytes``, which is null for the rows that have a `SOURCE_FILE`."""
+        if not self.refers:
+            return self._read_scored(storage, rows)
         must_read = rows[SOURCE_FILE].is_null()
         referring = rows.filter(pc.invert(must_read)).drop_columns(["_part"])
         tables = [referring.append_column("bytes", pa.nulls(len(referring), pa.large_binary()))]
         if len(referring) < len(rows):
-            tables.append(self.kept.load(storage, rows.filter(must_read)))
+            tables.append(self._read_scored(storage, rows.filter(must_read)))
         loaded = pa.concat_tables(tables)
         return loaded.take(pc.index_in(rows["doc_id"], loaded["doc_id"].combine_chunks()))
+
+    def _read_scored(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append ``bytes``. A row fails if its file is not the one that was scored."""
+        loaded = self.kept.load(storage, rows)
+        if not len(rows):
+            return loaded
+        root = self.parts[rows["_part"][0].as_py()].source.storage.root
+        errors = loaded["error"].to_pylist()
+        for number, row in enumerate(loaded.select([_SCORED_HASH, "uri", "offset"]).to_pylist()):
+            data = loaded["bytes"][number].as_py()
+            if data and row[_SCORED_HASH] not in (None, hashlib.sha256(data).hexdigest()):
+                errors[number] = document_pixels.explain_other_file(root, row)
+        column = loaded.column_names.index("error")
+        return loaded.set_column(column, "error", pa.array(errors, ERROR_TYPE))

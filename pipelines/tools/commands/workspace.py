@@ -146,7 +146,7 @@ def debug(
 def compact(
     recipe: RecipeFile, overrides: Overrides = None, ray: Ray = None, num_cpus: NumCpus = None
 ) -> None:
-    """Merge the small files that incremental updates have created."""
+    """Merge the small files of incremental updates, and drop JPEGs that the sources replace."""
     from nextscale.pipelines.tools.workspace.compact import compact_dataset
 
     result = compact_dataset(load(recipe, overrides), ray, num_cpus, recipe)

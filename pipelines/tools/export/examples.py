@@ -31,7 +31,7 @@ from nextscale.pipelines.sources.document_pixels import require_pixels
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 from nextscale.pipelines.sources.look_up import CREDIT_KEYS, LICENCE_KEYS
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.build_documents.images import ReferringInput
+from nextscale.pipelines.stages.build_documents.images import ScoredFilesInput
 from nextscale.pipelines.tools.export.messages import MESSAGES, to_messages
 
 ALL_FIELDS = ("all",)
@@ -221,7 +221,7 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     stored = storage.read_table(job.documents, ["doc_id", "sample_ids"]).to_pylist()
     doc_ids = [row["doc_id"] for row in stored if any(id_ in samples for id_ in row["sample_ids"])]
     # Originals need all files, also those to which documents only refer.
-    kept = phase.input.kept if isinstance(phase.input, ReferringInput) else phase.input
+    kept = phase.input.kept if isinstance(phase.input, ScoredFilesInput) else phase.input
     rows = kept.rows(storage, job.number)
     rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(doc_ids, pa.string())))
 

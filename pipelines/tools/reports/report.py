@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import duckdb
 
-from nextscale.infra.errors import ConfigError, MissingExtraError
+from nextscale.infra.errors import ConfigError, MissingExtraError, StorageError
 from nextscale.infra.schema import FORGOTTEN, NOT_IN_SUBSET
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan
@@ -298,7 +298,7 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
                 from nextscale.pipelines.tools.reports.inspect.codes import reconstruct_images
 
                 pairs = reconstruct_images(recipe, RECONSTRUCTIONS)
-        except (ConfigError, MissingExtraError) as error:
+        except (ConfigError, MissingExtraError, StorageError) as error:
             problem = str(error)
     return {"reconstructions": pairs, "reconstruction_problem": problem}
 

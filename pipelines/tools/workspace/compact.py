@@ -1,11 +1,8 @@
 """Merge the small parts of a dataset that has grown incrementally, and drop needless pixels.
 
 Afterwards, the tables have the same parts as if the dataset had been created in a single run. No
-model runs again. If an earlier version has stored the JPEGs of plain images, their documents now
-refer to the source, and each image is read once to confirm that its tokens are still right.
+stored score or token is computed again.
 """
-
-from dataclasses import asdict, replace
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
@@ -13,16 +10,15 @@ from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import load_versions
 from nextscale.infra.tables.versions import unfinished_work
 from nextscale.pipelines.checks.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, open_session, run
-from nextscale.pipelines.sources.document_pixels import ROOTS
 from nextscale.pipelines.sources.index import compact
 from nextscale.pipelines.stages.context import Step
 from nextscale.pipelines.summary.result import RunResult
+from nextscale.pipelines.tools.workspace.release_pixels import release_pixels
 from nextscale.pipelines.upgrade import upgrade_workspace
 
 
@@ -62,7 +58,8 @@ def compact_dataset(
             if _find_stopped_table(recipe.storage):
                 run(recipe, last_step, name=name)
             _compact_sources(recipe)
-            return run(recipe, last_step, name=name)
+            result = run(recipe, last_step, name=name)
+            return run(recipe, last_step, name=name) if release_pixels(recipe) else result
     except ConfirmationError as error:
         raise ConfigError(
             f"{error.problem}. Run `nextscale run --until {last_step}` first"
@@ -81,15 +78,6 @@ def _compact_sources(recipe: Recipe) -> None:
         for source in recipe.sources:
             for kind in (recipe.index_kind(source), Tables.ARCHIVES):
                 compact(recipe.storage, source, kind.of(source.name))
-        _release_pixels(recipe.storage, recipe.dataset)
-
-
-def _release_pixels(storage: Storage, dataset: str) -> None:
-    """Let the next run replace the JPEGs that a version without references has stored."""
-    for path, record in load_versions(storage, Tables.DOCUMENTS.of(dataset)).items():
-        if ROOTS not in record.metadata:
-            released = replace(record, metadata=record.metadata | {ROOTS: {}})
-            storage.write_json(path, asdict(released))
 
 
 def _find_stopped_table(storage: Storage) -> str | None:

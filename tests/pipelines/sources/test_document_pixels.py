@@ -7,7 +7,8 @@ import random
 import shutil
 import tarfile
 import zipfile
-from functools import cache
+from contextlib import ExitStack
+from functools import cache, partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -17,12 +18,15 @@ import pytest
 from PIL import Image, ImageOps
 
 from nextscale.examples.own_tokenizer import MosaicNetwork
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.lab.tokenizer_training.image_sources import open_documents
+from nextscale.operators.image import level_image
 from nextscale.pipelines.sources import document_pixels
 from nextscale.pipelines.sources.document_pixels import with_pixels
 from nextscale.pipelines.stages import inputs
+from nextscale.pipelines.stages.build_documents import images
 from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from tests.image_copies import to_jpeg
 from tests.pipelines.projects import command, save_recipe, save_rows, select
@@ -140,8 +144,8 @@ def test_references_and_pixels_give_the_same_bytes_in_a_random_history(seed):
             if night == 1:
                 command("forget", recipe, *options, "--where", "width = 901")
             command("pack", recipe, *options)
-            for images in ("level", "original") if night else ():
-                command("export", recipe, *options, "--images", images, "-o", f"{output}/{images}")
+            for size in ("level", "original") if night else ():
+                command("export", recipe, *options, "--images", size, "-o", f"{output}/{size}")
 
         assert count_jpegs() == 0 < count_jpegs("stored")
         assert read_documents("workspace")[1] == read_documents("stored")[0]
@@ -204,6 +208,13 @@ def test_a_file_that_has_changed_unnoticed_gives_no_pixels():
     command("run", recipe, "--until", "tokenize")
     assert select("SELECT error.type FROM tokens WHERE error IS NOT NULL") == ["changed"]
 
+    command("curate", recipe, "workspace=stored")
+    Path("photos/0.jpg").write_bytes(draw_sample(12)["jpg"])
+    command("curate", recipe, *STORED)
+    assert select("SELECT error.type FROM documents WHERE error IS NOT NULL", "stored") == [
+        "changed"
+    ]
+
     # The message names two ways out.
     shutil.copytree("workspace", "copy", symlinks=True)
     shutil.copytree("photos", "renamed")
@@ -229,9 +240,9 @@ def test_readers_follow_a_source_that_has_moved_and_name_one_that_is_gone():
 
     command("curate", write_recipe("jsonl", media="image", path="elsewhere"))
     assert read_documents("workspace")[1] == loaded
-    images = open_documents(["workspace/documents/photos"])
+    lab = open_documents(["workspace/documents/photos"])
     expected = [segment["image"] for row in loaded for segment in row["segments"]]
-    assert [images.read(0), images.read(1)] == list(filter(None, expected))
+    assert [lab.read(0), lab.read(1)] == list(filter(None, expected))
 
 
 def test_the_tokenizer_reads_each_file_once_and_in_order():
@@ -256,3 +267,48 @@ def test_storing_the_pixels_later_encodes_nothing_again():
         command("pack", recipe, "documents.store_pixels=true", "pack.outdated=stop")
     assert count_jpegs() == 2
     assert read_packs("workspace") == packs
+
+
+def write_earlier_documents(recipe):
+    """Run a recipe as a version without references did, which stored no folders of sources."""
+    with patch.object(images, "_refer_to_sources", lambda recipe, phase, scores: phase):
+        command("pack", recipe)
+
+
+@pytest.mark.parametrize("change", ["file", "library"])
+def test_compaction_keeps_jpegs_that_the_source_no_longer_gives(change):
+    recipe = write_source("paths")
+    write_earlier_documents(recipe)
+    packs = read_packs("workspace")
+    with ExitStack() as stack:
+        if change == "file":
+            Path("photos/7.jpg").unlink()
+        else:
+            encode = partial(encode_jpeg, quality=94)
+            stack.enter_context(
+                patch.object(level_image, "encode_jpeg", lambda rgb, _: encode(rgb))
+            )
+        assert "keeps its JPEGs" in command("workspace", "compact", recipe)
+        command("pack", recipe)
+    assert count_jpegs() == 2
+    assert read_packs("workspace") == packs
+
+
+def test_earlier_mixtures_at_two_levels_keep_their_jpegs():
+    write_source("paths")
+    for level in (128, 64):
+        component = {"name": "all", "recipe": "photos.yaml", "where": "width > 0", "level": level}
+        mixture = {"kind": "mixture", "name": f"at{level}", "workspace": "workspace"}
+        mixture |= {"components": [component | {"share": 1}], "packing": {"tokens_per_pack": 1024}}
+        Path(f"{level}.yaml").write_text(json.dumps(mixture))
+        write_earlier_documents(f"{level}.yaml")
+    Path("photos/7.jpg").unlink()
+    assert "2 packed" in command("pack", "128.yaml")
+
+
+def test_the_report_needs_no_source():
+    recipe = write_source("paths")
+    command("pack", recipe)
+    shutil.rmtree("photos")
+    command("report", recipe)
+    assert "cannot be read (missing)" in Path("workspace/report.html").read_text()
