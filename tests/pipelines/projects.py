@@ -11,6 +11,7 @@ from PIL import Image
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.locate import open_workspace
+from nextscale.pipelines.sources.document_pixels import require_pixels
 from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.pack.pack import pack_table
@@ -69,6 +70,15 @@ def select(sql, workspace="workspace"):
     with catalog.connect(open_workspace(str(workspace)), query=sql) as con:
         rows = con.sql(sql).fetchall()
     return sorted(row[0] if len(row) == 1 else row for row in rows)
+
+
+def read_segments(dataset, workspace="workspace"):
+    """Return the task and the segments of each document that has not failed, with its pixels."""
+    storage = open_workspace(str(workspace))
+    record = load_record(storage, f"documents/{dataset}")
+    parts = (require_pixels(storage, record, storage.read_table(path)) for path in record.paths())
+    rows = (row for part in parts for row in part.to_pylist())
+    return [(row["task"], row["segments"]) for row in rows if not row["error"]]
 
 
 def exported_texts(folder="export", split="train"):

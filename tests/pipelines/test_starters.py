@@ -18,6 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.operators.image.borders import border_scores
 from nextscale.pipelines.tools.commands.cli import main
+from tests.pipelines.projects import read_segments
 from tests.pipelines.tools.workspace.starter_data import save_photo, write_pan
 
 pytestmark = pytest.mark.usefixtures("data_folder")
@@ -110,8 +111,9 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate_starter, photo)
     enlarged = ImageOps.flip(photo)
     # The metadata show that this image originally had only 150 x 100 pixels.
     save_photo("enlarged", enlarged, original_width=150, original_height=100)
-    recipe, reasons, [segments] = curate_starter("images")
+    recipe, reasons, _ = curate_starter("images")
     assert reasons == {"padded.jpg": None, "enlarged.jpg": "small"}
+    [(_, segments)] = read_segments(recipe.dataset, recipe.workspace)
     [image] = images_of(segments)
     # This is the size at level 256 for the photograph's ratio of 3:2, and not a square.
     assert image.shape == (208, 304, 3)

@@ -30,7 +30,7 @@ from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.run import outdated_tables
-from nextscale.pipelines.sources import read
+from nextscale.pipelines.sources import document_pixels, media_files
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.gates import skipping_rules
@@ -105,11 +105,11 @@ def counts(monkeypatch):
     reads = Counter()
     decodes = Counter()
     names = {}
-    read_files = read.read_files
+    read_ranges = media_files.read_ranges
     decode_file = decoding.decode_file
 
-    def count_reads(source, files, data, errors):
-        read_files(source, files, data, errors)
+    def count_reads(storage, files, data, errors):
+        read_ranges(storage, files, data, errors)
         for index, uri, *_ in files:
             names[data[index]] = int(Path(uri).stem)
             reads[int(Path(uri).stem)] += 1
@@ -119,7 +119,8 @@ def counts(monkeypatch):
             decodes[names[data]] += 1
         return decode_file(data, *arguments, **options)
 
-    monkeypatch.setattr(read, "read_files", count_reads)
+    for module in (media_files, document_pixels):
+        monkeypatch.setattr(module, "read_ranges", count_reads)
     monkeypatch.setattr(decoding, "decode_file", count_decodes)
     return reads, decodes
 

@@ -198,8 +198,9 @@ def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(mo
 def test_empty_choices_do_not_change_the_digests_of_older_files():
     segments = [[{"kind": "text", "text": SHORT}], None]
     type_ = DOCUMENTS.field("segments").type
-    # Older files have neither the column `choices` nor this field in their segments.
-    old_type = pa.list_(pa.struct([field for field in type_.value_type if field.name != "choices"]))
+    # Older files lack the column `choices`, and the last two fields of their segments.
+    old_fields = [item for item in type_.value_type if item.name not in ("choices", "source_file")]
+    old_type = pa.list_(pa.struct(old_fields))
     rows = pa.table({"segments": pa.array(segments, type_), "choices": pa.nulls(2, TEXT_CHOICES)})
     old_digests = content_digests(
         pa.table({"segments": pa.array(segments, old_type)}), ["segments"]

@@ -76,7 +76,9 @@ def source_of(folder: Path, layout: str, photos: Path, url: str | None) -> dict[
     source: dict[str, Any] = {"name": "mine", "kind": "parquet", "path": str(path)}
     tree: dict[str, Any] = {"media": layout, "sources": [source], "scores": SCORES}
     rows: list[dict[str, Any]] = [{"image": name, "caption": TEXT} for name in (cat, cup)]
-    if layout == "pair":
+    if layout == "image":
+        tree["documents"] = {"store_pixels": True}
+    elif layout == "pair":
         rows = [{"a": cup, "b": name, "c": rocket, "text": TEXT} for name in (cat, cup)]
         source |= {"kind": "pairs", "columns": {"images": ["a", "b", "c"], "instruction": "text"}}
     elif layout == "web":
@@ -218,7 +220,7 @@ def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photo
 def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -> None:
     tree = source_of(tmp_path, "image", photos, None) | {"tokenize": {}, "pack": {}}
     tree["sources"] = [{"name": "mine", "kind": "folder", "path": str(tmp_path / "source")}]
-    tree["documents"] = {"allow_no_text": True}
+    tree["documents"] |= {"allow_no_text": True}
     recipe = recipe_of(tmp_path, tree)
     run(recipe)
     export_dataset(recipe)

@@ -27,6 +27,7 @@ from nextscale.pipelines.tools.export.examples import read_examples
 from nextscale.pipelines.tools.export.export import export_dataset
 from nextscale.pipelines.tools.export.formats import FORMATS
 from nextscale.pipelines.tools.workspace.init import create_recipe
+from tests.pipelines.projects import read_segments
 from tests.scenes import query
 
 pytestmark = pytest.mark.filterwarnings(  # `datasets` does not close all of its files.
@@ -82,7 +83,7 @@ def documents(recipe):
         shares = [(choice["text"], round(choice["weight"] / total, 6)) for choice in choices]
         return repr(segment | {"sample_id": None, "choices": shares})
 
-    rows = query(recipe, "SELECT task, segments FROM documents WHERE error IS NULL")
+    rows = read_segments(recipe.dataset, recipe.workspace)
     assert rows
     return sorted((task, [*map(content, segments)]) for task, segments in rows)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from tests.pipelines.projects import command, save_recipe, save_rows, select
+from tests.pipelines.projects import command, read_segments, save_recipe, save_rows, select
 from tests.pipelines.saved_projects import build_project, restore_project
 from tests.tiers import nightly_except
 from tests.upgrades.stand_in import StandIn, draw_pattern, read_number
@@ -58,7 +58,7 @@ def generate_edits(server, path, image_column="image"):
 
 def patterns_in(dataset):
     """Return the pattern in the first image of each document."""
-    rows = select(f"SELECT doc_id, segments FROM documents WHERE dataset = '{dataset}'")
+    rows = read_segments(dataset)
     images = (
         [segment["image"] for segment in segments if segment["image"]] for _, segments in rows
     )
