@@ -173,8 +173,8 @@ def patch_product(stack: ExitStack, turned_off: tuple[str, ...]) -> None:
     def find_nothing(stored, parts):
         return [None] * len(parts)
 
-    def load_no_index(self, storage, old):
-        return Index(self._num_clusters) if self.kind == "semantic" else None
+    def load_no_index(self, *_):
+        return Index(self._num_clusters)
 
     switches = {
         "followers": [(score, "_find_followers", lambda *_: ())],

@@ -9,7 +9,7 @@ A *row number* identifies a distinct row by its block and its position (`BLOCK_S
 
 import io
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.arithmetic import ceil_div
@@ -43,10 +44,12 @@ class PartInput(NamedTuple):
     """A part of the dataset, as a task needs it."""
 
     origin: str
-    num_rows: int  # This includes the rows that are not compared.
+    num_rows: int  # This includes the rows that are not compared, but only selected ones.
     scores: str  # An SQL query for the part's samples with their scores.
     embeddings: str  # The file with the part's embeddings, if they are the keys.
-    results: tuple[str, ...]  # The files of the previous table that may contain its rows.
+    thumbnails: str  # The file with the column of `Job.thumbnail_check`, if there is a check.
+    # The files of the previous table that may contain its rows. The part's own file comes first.
+    results: tuple[str, ...]
     writer: WholeTable
 
 
@@ -67,10 +70,11 @@ class Job:
     name: str  # This names the folders of the update.
     key: str  # The SQL expression over the scores that gives the value to compare.
     is_member: str  # The SQL condition that selects the rows to compare.
-    details: str  # The SQL select list for the score columns that `form_groups` needs.
+    details: Mapping[str, str]  # The SQL of each column by which `form_groups` ranks and counts.
     thumbnail_check: ThumbnailCheck | None  # With None, the keys alone decide.
     memory_bytes: int  # The memory of each task.
     embedding_size: int = 0  # The length of the first embedding, if embeddings are the keys.
+    is_partial: bool = False  # Whether the blocks only have the rows that `changes` has selected.
 
     @cached_property
     def num_rows(self) -> int:
@@ -86,15 +90,35 @@ class Job:
         """The number of bytes that one task can receive within its memory limit."""
         return self.memory_bytes // MEMORY_PER_INPUT_BYTE
 
+    @property
+    def folder(self) -> str:
+        """The folder of the temporary files. A partial job has other blocks, and its own folder."""
+        folder = f"{self.table}/_units/{self.name}"
+        return f"{folder}/partial" if self.is_partial else folder
+
+    @property
+    def details_hash(self) -> str:
+        """The SQL for a hash of a row's details. If it changes, the row's groups may change."""
+        return f"hash({', '.join(self.details.values())})"
+
+    def query(self, sql: str) -> pa.Table:
+        """Return the rows of an SQL query, with types that allow over 2 GB in a shuffle."""
+        memory_limit = f"{self.memory_bytes // 2**21}MiB"  # DuckDB may use half of the memory.
+        with databases.borrow(self.storage, memory_limit, threads=1) as con:
+            rows = con.sql(sql).to_arrow_table()
+        large_types = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
+        fields = [(field.name, large_types.get(field.type, field.type)) for field in rows.schema]
+        return rows.cast(pa.schema(fields))
+
     def blocks_of(self, part: int) -> range:
         """Return the numbers of a part's blocks."""
         part_of = attrgetter("part")
         first = bisect_left(self.blocks, part, key=part_of)
         return range(first, bisect_right(self.blocks, part, key=part_of))
 
-    def path(self, content: str, block: int) -> str:
-        """Return the path of a temporary file of a block, such as its "distinct" rows."""
-        return f"{self.table}/_units/{self.name}/{content}-{block:06d}{SUFFIX}"
+    def path(self, content: str, number: int) -> str:
+        """Return the path of a temporary file of a block or part, such as its "distinct" rows."""
+        return f"{self.folder}/{content}-{number:06d}{SUFFIX}"
 
     def write(self, path: str, rows: pa.Table) -> None:
         """Write a Parquet file. Hashes and embeddings would not compress."""
@@ -112,9 +136,9 @@ def divide_parts(parts: Sequence[PartInput]) -> tuple[Block, ...]:
     """Return the blocks of all parts. They have similar sizes, because ids are hashes."""
     blocks = []
     for number, part in enumerate(parts):
-        num_blocks = ceil_div(max(1, part.num_rows), BLOCK_ROWS)
+        num_blocks = ceil_div(part.num_rows, BLOCK_ROWS)
         bounds = [f"{index * _ID_PREFIXES // num_blocks:08x}" for index in range(1, num_blocks)]
-        for first, end in pairwise(["", *bounds, "~"]):
+        for first, end in pairwise(["", *bounds, "~"] if num_blocks else []):
             blocks.append(Block(number, f"sample_id >= '{first}' AND sample_id < '{end}'"))
     return tuple(blocks)
 
@@ -129,54 +153,64 @@ def write_distinct(job: Job, block: int) -> pa.Table:
 
     The file "distinct" has the ``row`` number and the ``content`` hash, the ``count`` of equal rows
     and the hashes of their ``captions``, and the id, key and details of the best of them. The file
-    "members" has the ``sample_id`` of every compared row, and the ``position`` of its distinct row.
+    "members" has the ``sample_id`` and ``details_hash`` of every compared row, and the ``position``
+    of its distinct row.
     """
     if job.storage.exists(job.path("distinct", block)):
         return pa.table({})
 
-    rows = sort_by_preference(_read_members(job, job.blocks[block]))
-    compared = ["key", job.thumbnail_check.column] if job.thumbnail_check else ["key"]
+    rows = sort_by_preference(read_members(job, block))
     contents, best_rows, positions, counts = np.unique(
-        content_digests(rows, compared).to_numpy(),
+        rows["content"].to_numpy(),
         return_index=True,
         return_inverse=True,
         return_counts=True,
     )
-    members = pa.table({"sample_id": rows["sample_id"], "position": positions})
+    members = rows.select(["sample_id", "details_hash"]).append_column("position", [positions])
     job.write(job.path("members", block), members)
 
     owners, captions = distinct_pairs(positions, rows["caption"].to_numpy())
     offsets = np.searchsorted(owners, np.arange(len(contents) + 1)).astype(np.int32)
     columns = {
         "row": (block << BLOCK_SHIFT) + np.arange(len(contents)),
-        "content": contents,
         "count": counts,
         "captions": pa.ListArray.from_arrays(offsets, captions),
     }
-    best = rows.drop_columns("caption").take(best_rows)
+    best = rows.drop_columns(["caption", "details_hash"]).take(best_rows)
     columns |= dict(zip(best.column_names, best.columns, strict=True))
     job.write(job.path("distinct", block), pa.table(columns))
     return pa.table({})
 
 
-def _read_members(job: Job, block: Block) -> pa.Table:
-    """Return the id, key and details of a block's rows that are compared."""
-    part = job.parts[block.part]
+def read_members(job: Job, block: int) -> pa.Table:
+    """Return the id, key, details, thumbnail and content hash of a block's compared rows."""
+    part = job.parts[job.blocks[block].part]
+    id_range = job.blocks[block].id_range
     was_kept = "false"  # The representatives of the previous run win ties.
     if part.results:
-        results = f"{scan_files(job.storage, part.results)} WHERE {block.id_range}"
+        results = f"{scan_files(job.storage, part.results)} WHERE {id_range}"
         was_kept = f"sample_id IN (SELECT sample_id FROM {results} AND representative)"
 
-    memory_limit = f"{job.memory_bytes // 2**21}MiB"  # DuckDB may use half of the task's memory.
-    with databases.borrow(job.storage, memory_limit, threads=1) as con:
-        rows = con.sql(
-            f"SELECT sample_id, {job.key} AS key, {job.details}, {was_kept} AS was_kept "
-            f"FROM ({part.scores}) WHERE {block.id_range} AND {job.is_member}"
-        ).to_arrow_table()
+    columns = {"key": job.key, **job.details, "details_hash": job.details_hash}
+    columns["was_kept"] = was_kept
+    select_list = ", ".join(f"{sql} AS {name}" for name, sql in columns.items())
+    rows = job.query(
+        f"SELECT sample_id, {select_list} FROM ({part.scores}) WHERE {id_range} AND {job.is_member}"
+    )
     if part.embeddings:
         rows = add_embeddings(job.storage, part.embeddings, rows, job.embedding_size)
+    compared = ["key"]
+    if job.thumbnail_check:
+        rows = _add_thumbnails(job.storage, part.thumbnails, rows, job.thumbnail_check.column)
+        compared.append(job.thumbnail_check.column)
+    return rows.append_column("content", content_digests(rows, compared))
 
-    # A column of a shuffle may exceed 2 GB.
-    large_types = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
-    fields = [(field.name, large_types.get(field.type, field.type)) for field in rows.schema]
-    return rows.cast(pa.schema(fields))
+
+def _add_thumbnails(storage: Storage, path: str, rows: pa.Table, column: str) -> pa.Table:
+    """Add a column of a file. A join in DuckDB would hold the thumbnails of unselected rows too."""
+    ids = storage.read_table(path, ["sample_id"])["sample_id"].combine_chunks()
+    positions = pc.index_in(rows["sample_id"], value_set=ids)
+    stored = positions.drop_null().combine_chunks()
+    thumbnails = storage.read_rows(path, stored.to_numpy(), [column]).column(0)
+    thumbnails = thumbnails.cast(pa.large_binary()).take(pc.index_in(positions, stored))
+    return rows.append_column(column, thumbnails)

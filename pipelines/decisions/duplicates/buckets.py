@@ -30,6 +30,7 @@ class Search:
     """The search for equal keys. Subclasses also find similar ones."""
 
     row_bytes: ClassVar[int] = 1 << 10  # An upper bound on the bytes that a step sends per row.
+    query_bytes: ClassVar[int] = 1 << 12  # The memory that `find_neighbours` needs per query.
     max_set_rows: ClassVar[int] = 1 << 17  # A larger linked set is cut into pieces.
 
     def create_entries(self, rows: pa.Table) -> pa.Table:
@@ -48,6 +49,21 @@ class Search:
         because `find_pairs` makes the final comparison.
         """
         return link_all(*find_shared_buckets(entries["bucket"].to_numpy()))
+
+    def find_neighbours(self, queries: pa.Table, rows: pa.Table) -> pa.Table:
+        """Return the ``position`` of each of ``rows`` that may be linked to one of ``queries``.
+
+        Both tables have the columns ``key`` and ``content``, and at least one row.
+        """
+        keys = pa.concat_tables(table.select(["key", "content"]) for table in (queries, rows))
+        entries = self.create_entries(keys.append_column("row", [np.arange(len(keys))]))
+        slots = entries["slot"].to_numpy()
+        is_query = entries["row"].to_numpy() < len(queries)
+        entries = entries.filter(np.isin(slots, slots[is_query]))
+        linked, roots = find_linked_sets(entries["row"].to_numpy()[self.link(entries)])
+        # The queries come first, so the lowest row of a set is a query if the set has any.
+        is_neighbour = (roots < len(queries)) & (linked >= len(queries))
+        return pa.table({"position": linked[is_neighbour] - len(queries)})
 
     def sort_keys(self, rows: pa.Table) -> Hashes:
         """Return a number for each row of `create_entries`, which is often close for similar rows.

@@ -5,7 +5,7 @@ The largest local difference then decides. A correlation would not be enough, be
 or two colours of a product agree nearly everywhere.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import product
@@ -119,6 +119,23 @@ class CandidateSearch(EmbeddingSearch):
                 cosine_blocks.append(cosines)
         return np.hstack(pair_blocks), np.concatenate(cosine_blocks)
 
+    def find_neighbours(self, queries: pa.Table, rows: pa.Table) -> pa.Table:
+        """Return the ``position`` of rows, with their ``query`` and ``cosine``.
+
+        These include the `MAX_CANDIDATES` nearest contents of each query. The caller chooses among
+        the results for all rows, because some image of a large dataset resembles nearly any query.
+        """
+        _, distinct = np.unique(rows["content"].to_numpy(), return_index=True)
+        pair_blocks = [NO_PAIRS]
+        cosine_blocks = [np.zeros(0, np.float32)]
+        for numbers, positions, cosines in self._probe(queries, rows.take(distinct)):
+            for best_queries, best_rows, best_cosines in self._take_nearest(cosines):
+                pair_blocks.append(np.stack([numbers[best_queries], positions[best_rows]]))
+                cosine_blocks.append(best_cosines)
+        numbers, positions = np.hstack(pair_blocks)
+        cosines = np.concatenate(cosine_blocks)
+        return pa.table({"position": distinct[positions], "query": numbers, "cosine": cosines})
+
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Pair each key with up to `MAX_CANDIDATES` earlier keys of its linked set.
 
@@ -152,13 +169,23 @@ class CandidateSearch(EmbeddingSearch):
             num_earlier = np.searchsorted(stored, queries[-1])
             cosines = vectors[queries] @ stored_vectors[:num_earlier].T
             cosines[queries[:, None] <= stored[:num_earlier]] = -1
-            for _ in range(min(MAX_CANDIDATES, num_earlier)):
-                best = np.arange(len(queries)), cosines.argmax(axis=1)
-                is_similar = cosines[best] >= self.threshold
-                pair_blocks.append(np.stack([queries, stored[best[1]]])[:, is_similar])
-                cosine_blocks.append(cosines[best][is_similar])
-                cosines[best] = -1
+            for best_queries, best_rows, best_cosines in self._take_nearest(cosines):
+                pair_blocks.append(np.stack([queries[best_queries], stored[best_rows]]))
+                cosine_blocks.append(best_cosines)
         return np.hstack(pair_blocks), np.concatenate(cosine_blocks)
+
+    def _take_nearest(self, cosines: Floats) -> Iterator[tuple[Integers, Integers, Floats]]:
+        """Yield the rows, columns and values of each row's `MAX_CANDIDATES` largest cosines.
+
+        Values below the threshold are left out. The matrix ``cosines`` is overwritten.
+        """
+        rows = np.arange(len(cosines))
+        for _ in range(min(MAX_CANDIDATES, cosines.shape[1])):
+            columns = cosines.argmax(axis=1)
+            values = cosines[rows, columns]
+            is_similar = values >= self.threshold
+            yield rows[is_similar], columns[is_similar], values[is_similar]
+            cosines[rows, columns] = -1
 
 
 def crop_differences(thumbnail: bytes, others: Sequence[bytes]) -> Floats:

@@ -102,6 +102,7 @@ class EmbeddingSearch(Search):
     """The search for similar embeddings. Its keys are the bytes of float16 vectors."""
 
     row_bytes: ClassVar[int] = 1 << 14
+    query_bytes: ClassVar[int] = 1 << 14
 
     semantic: Semantic
 
@@ -141,6 +142,32 @@ class EmbeddingSearch(Search):
                 links.append(rows[find_linked_sets(pairs)])
         return np.concatenate(links, axis=1)
 
+    def find_neighbours(self, queries: pa.Table, rows: pa.Table) -> pa.Table:
+        """Return the ``position`` of each row that is similar to a query that probes its cluster.
+
+        ``queries`` has the ``clusters`` of `find_clusters`, and ``rows`` has one ``cluster`` each.
+        """
+        is_neighbour = np.zeros(len(rows), np.bool_)
+        for _, positions, cosines in self._probe(queries, rows):
+            is_neighbour[positions] |= cosines.max(axis=0) >= self.threshold
+        return pa.table({"position": np.flatnonzero(is_neighbour)})
+
+    def _probe(
+        self, queries: pa.Table, rows: pa.Table
+    ) -> Iterator[tuple[Integers, Integers, Vectors]]:
+        """Yield indices of queries [q] and of rows [r] in a probed cluster, and cosines [q, r]."""
+        probes = pc.list_flatten(queries["clusters"]).to_numpy()
+        num_probes = len(probes) // len(queries)
+        probing = {probes[indices[0]]: indices // num_probes for indices in group_indices(probes)}
+        query_keys = queries["key"].combine_chunks()
+        row_keys = rows["key"].combine_chunks()
+        clusters = rows["cluster"].to_numpy()
+        for members in group_indices(clusters):
+            for numbers in index_blocks(probing.get(clusters[members[0]], members[:0])):
+                vectors = normalize(query_keys.take(numbers))
+                for positions in index_blocks(members):
+                    yield numbers, positions, vectors @ normalize(row_keys.take(positions)).T
+
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Return the index pairs [2, pairs] of similar embeddings within each linked set.
 
@@ -172,8 +199,10 @@ class EmbeddingSearch(Search):
                 yield set_rows[members], vectors[members], ranks[cluster_entries] == 0
 
     def find_clusters(self, keys: pa.ChunkedArray, centroids: pa.ChunkedArray) -> Integers:
-        """Return `_find_clusters` for embeddings and centroids that are encoded as keys."""
-        return self._find_clusters(normalize(keys), normalize(centroids))
+        """Return the clusters [n, probes] of keys from near to far, padded with -1."""
+        nearest = self._find_clusters(normalize(keys), normalize(centroids))
+        padding = ((0, 0), (0, self.semantic.probes - nearest.shape[1]))
+        return np.pad(nearest, padding, constant_values=-1)
 
     @_one_thread()
     def _find_clusters(self, vectors: Vectors, centroids: Vectors) -> Integers:

@@ -9,8 +9,8 @@ captions of the group.
 
 import re
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
 
@@ -55,7 +55,7 @@ from nextscale.pipelines.decisions.duplicates.groups import (
     ThumbnailCheck,
 )
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
-from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER, Index, known_path
+from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER, KNOWN, Index, KnownPart
 from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
 from nextscale.pipelines.decisions.duplicates.update import find_duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, RULES_GATE, Rule, check_rule
@@ -311,25 +311,26 @@ class DuplicatesPhase(Table):
         # In a tie, the row that was kept before stays, so the result depends on the old version.
         old_versions = [old_record.version] if old_record else []
         version = digest(self.fingerprint, *old_versions)[:12]
-        index = self._load_index(storage, old_record)
-        # An interrupted update gets the same name, and so finds its files.
-        name = digest(version, repr(index))[:12]
-
         writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
-        parts = tuple(self._part_inputs(storage, old_record, writer))
-        job = self._create_job(storage, name, parts)
+        job = self._create_job(storage, old_record, writer)
+        part_versions = self._part_versions(job)
+        index = self._load_index(storage, old_record, part_versions)
+        # An interrupted update gets the same name, and so finds its files.
+        job = replace(job, name=digest(version, repr(index))[:12])
+
         progress = Progress(self.table, job.num_rows, done=job.num_rows)
         result = find_duplicates(job, index)
         progress.close()
 
-        metadata = {"search": name, **result.counts}
-        if result.index is not None and result.index.centroids:
-            known = [known_path(self.table, name, part.origin) for part in parts]
-            metadata["files"] = [result.index.centroids, *known]
+        metadata = {"search": job.name, **result.counts}
+        if result.index.is_stored:
+            files = dict(zip(part_versions, result.known_files, strict=True))
+            metadata["files"] = list(filter(None, [result.index.centroids, *files.values()]))
             metadata["index"] = {
                 "settings": self._index_settings,
                 "generation": result.index.generation,
                 "centroids": result.index.centroids,
+                "parts": {origin: [file, *part_versions[origin]] for origin, file in files.items()},
             }
         record = TableRecord(
             self.table, self.fingerprint, self.row_spec, "sample_id", result.parts, metadata
@@ -338,40 +339,68 @@ class DuplicatesPhase(Table):
         _remove_temporary_files(storage, record)
         return record
 
-    def _load_index(self, storage: Storage, old: TableRecord | None) -> Index | None:
-        """Return the stored index if it is usable, or else an empty one. Hashes have none."""
-        if self.kind not in self.config.embedding_kinds:
-            return None
+    def _part_versions(self, job: Job) -> dict[str, tuple[str, str]]:
+        """Return for each origin a digest of all that decides its contents, and of its details."""
+        thumbnails = job.thumbnail_check.column if job.thumbnail_check else ""
+        versions = {}
+        for part in self.parts:
+            place = part.place
+            inputs = list(part.versions)
+            if table := self._embedding_tables.get(place.source.name):
+                inputs.append(table.parts[place.part].version or table.fingerprint)
+            inputs += place.source.modality.copy_columns(place.source).values()
+            contents = digest(job.key, job.is_member, thumbnails, *inputs)
+            earlier_kinds = [record.parts[place.index].version for record in part.duplicates]
+            details = digest(contents, job.details_hash, *earlier_kinds)
+            versions[place.origin] = (contents[:16], details[:16])
+        return versions
+
+    def _load_index(
+        self, storage: Storage, old: TableRecord | None, versions: Mapping[str, tuple[str, str]]
+    ) -> Index:
+        """Return the stored index if it is usable, or else an empty one."""
         empty = Index(self._num_clusters)
         stored_index = old.metadata.get("index", {}) if old else {}
         if old is None or stored_index.get("settings") != self._index_settings:
             return empty
-
         existing = {path for path, *_ in storage.find(f"{self.table}/{INDEX_FOLDER}")}
-        centroids = stored_index["centroids"]
-        if centroids not in existing:  # A takedown has deleted the index.
+        if not existing.issuperset(old.metadata["files"]):  # A takedown has deleted the index.
             return empty
-        paths = (
-            known_path(self.table, old.metadata["search"], part.place.origin) for part in self.parts
-        )
-        known = tuple(path if path in existing else "" for path in paths)
-        return Index(self._num_clusters, stored_index["generation"] + 1, centroids, known)
+
+        stored_parts = dict(stored_index["parts"])
+        parts = []
+        for origin, (contents, details) in versions.items():
+            file, old_contents, old_details = stored_parts.pop(origin, ("", "", ""))
+            parts.append(KnownPart(file, contents == old_contents, details == old_details))
+        removed = tuple(sorted(file for file, *_ in stored_parts.values()))
+        generation = stored_index["generation"] + 1
+        centroids = stored_index["centroids"]
+        return Index(self._num_clusters, generation, centroids, tuple(parts), removed)
+
+    @cached_property
+    def _embedding_tables(self) -> dict[str, TableRecord]:
+        """The table with each source's embeddings, if this kind searches them."""
+        if self.kind not in self.config.embedding_kinds:
+            return {}
+        return {parse_table(record.table).name: record for record in self.embeddings}
 
     @cached_property
     def _index_settings(self) -> str:
         """A digest of the search settings and the encoder. If it changes, the index is rebuilt."""
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
-        encoders = sorted({record.row_spec for record in self.embeddings})
-        return digest(settings, str(self._num_clusters), *encoders)
+        encoders = sorted({record.row_spec for record in self._embedding_tables.values()})
+        return digest(settings, str(KNOWN.names), str(self._num_clusters), *encoders)
 
     @property
     def _num_clusters(self) -> int:
-        """The number of k-means clusters for a search of embeddings."""
+        """The number of k-means clusters for a search of embeddings, and 0 for the other kinds."""
+        if self.kind not in self.config.embedding_kinds:
+            return 0
         num_rows = sum(record.num_rows - record.num_failed for record in self.embeddings)
         return self.config.embedding_kinds[self.kind].count_clusters(num_rows)
 
-    def _create_job(self, storage: Storage, name: str, parts: tuple[PartInput, ...]) -> Job:
-        """Return what all tasks of the update ``name`` share. Raises ConfigError without scores."""
+    def _create_job(self, storage: Storage, old: TableRecord | None, writer: WholeTable) -> Job:
+        """Return what all tasks share, except for a name. Raises ConfigError without scores."""
         config = self.config
         source = self.parts[0].place.source
         key = source.modality.copy_keys().get(self.kind, KEYS[self.kind])
@@ -390,13 +419,13 @@ class DuplicatesPhase(Table):
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
         # These columns rank the rows of a group, and count its captions.
-        details = ["hash(caption) AS caption"]
+        details = {"caption": "hash(caption)"}
         for number, preference in enumerate(preferences):
-            details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
+            details[f"{PREFERENCE}{number}"] = f"{value_sql(preference)}::DOUBLE"
         if TIE_BREAKER in copy_columns:
-            details.append(TIE_BREAKER)
+            details[TIE_BREAKER] = TIE_BREAKER
         if is_reference := _reference_sql(self.rules):
-            details.append(f"{is_reference} AS {IS_REFERENCE}")
+            details[IS_REFERENCE] = is_reference
 
         search = Search()
         thumbnail_check = None
@@ -413,25 +442,28 @@ class DuplicatesPhase(Table):
         elif self.kind == "perceptual" and config.perceptual:
             search = HashSearch(config.perceptual.radius)
             thumbnail_check = config.perceptual.choose_check(columns)
-        if thumbnail_check:
-            details.append(thumbnail_check.column)
+        parts = tuple(self._part_inputs(storage, old, writer, thumbnail_check))
         return Job(
             storage,
             self.table,
             search,
             parts,
             divide_parts(parts),
-            name,
+            name="",
             key=key,
             is_member=f"error IS NULL AND {key} IS NOT NULL AND {value_sql(self._gate or 'true')}",
-            details=", ".join(details),
+            details=details,
             thumbnail_check=thumbnail_check,
             memory_bytes=int(config.memory_gb * 2**30),
             embedding_size=_find_embedding_size(storage, parts),
         )
 
     def _part_inputs(
-        self, storage: Storage, old: TableRecord | None, writer: WholeTable
+        self,
+        storage: Storage,
+        old: TableRecord | None,
+        writer: WholeTable,
+        check: ThumbnailCheck | None,
     ) -> Iterator[PartInput]:
         """Describe each part for the tasks: where its data and its previous results are."""
         # An origin is the stable name of a part, and starts with the name of its source.
@@ -440,17 +472,14 @@ class DuplicatesPhase(Table):
         removed_by_source: dict[str, list[str]] = {}
         for origin in sorted(old_files.keys() - {part.place.origin for part in self.parts}):
             removed_by_source.setdefault(origin.partition("/")[0], []).append(origin)
-        embeddings_by_source = {}
-        if self.kind in self.config.embedding_kinds:
-            embeddings_by_source = {
-                parse_table(record.table).name: record for record in self.embeddings
-            }
+        thumbnail_tables = _find_column(storage, self.parts, check.column) if check else {}
 
         for part in self.parts:
             place = part.place
             origins = [place.origin, *removed_by_source.get(place.source.name, ())]
             origins += earlier_origins(moves_of(place.samples), place.origin)
-            embedding_table = embeddings_by_source.get(place.source.name)
+            embedding_table = self._embedding_tables.get(place.source.name)
+            thumbnail_table = thumbnail_tables.get(place.source.name)
             is_dropped = has_override_sql(storage, (part,), "drop")
             scores = _scores_and_copy_columns_sql(storage, part)
             yield PartInput(
@@ -458,6 +487,7 @@ class DuplicatesPhase(Table):
                 num_rows=place.samples.parts[place.part].num_rows,
                 scores=f"SELECT *, {is_dropped} AS _is_dropped FROM ({scores})",
                 embeddings=embedding_table.path(place.part) if embedding_table else "",
+                thumbnails=thumbnail_table.path(place.part) if thumbnail_table else "",
                 results=tuple(old_files[origin] for origin in origins if origin in old_files),
                 writer=writer.for_part(place.origin),
             )
@@ -473,6 +503,18 @@ def _scores_and_copy_columns_sql(storage: Storage, part: ScoredPart) -> str:
     samples = scan_files(storage, [part.place.samples.path(part.place.part)])
     copy_columns = f"SELECT sample_id, {', '.join(columns)} FROM {samples}"
     return f"FROM ({scores}) JOIN ({copy_columns}) USING (sample_id)"
+
+
+def _find_column(
+    storage: Storage, parts: Sequence[ScoredPart], column: str
+) -> dict[str, TableRecord]:
+    """Return for each source the score table that has a column."""
+    tables = {}
+    for source, part in {part.place.source.name: part for part in parts}.items():
+        for record in part.groups:
+            if column in storage.read_rows(record.path(part.place.part), []).column_names:
+                tables[source] = record
+    return tables
 
 
 def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:

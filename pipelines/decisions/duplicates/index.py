@@ -1,16 +1,17 @@
-"""The index that lets a search of embeddings skip the rows that it knows. Other kinds need none.
+"""The index, by which an update knows the rows that the previous search has compared.
 
-It consists of the k-means centroids, and of one file per part with 17 bytes for each distinct row:
-its content hash, its cluster, the *generation* (update) that has added it, and whether it is
-linked. A known row without links is only found by others. New and linked rows are *queries*, so no
-link has to be stored, and none can become outdated.
+It has one file per part, with about 30 bytes for each compared row (`KNOWN`), and for embeddings
+the k-means centroids. It contains no keys, thumbnails or links. `changes` uses it to select the
+rows that must be searched again. Among these, only new and linked embeddings are *queries*. A known
+embedding without links is only found by others.
 
-The files have no ids, so a takedown deletes them, and the next run searches all rows.
+A takedown deletes the index, and the next run searches all rows.
 """
 
 from collections import Counter
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -18,7 +19,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.pipelines.decisions.duplicates.blocks import Job
-from nextscale.pipelines.decisions.duplicates.buckets import Mask, mix
+from nextscale.pipelines.decisions.duplicates.buckets import mix
 from nextscale.pipelines.decisions.duplicates.embeddings import (
     ROWS_PER_CENTROID,
     EmbeddingSearch,
@@ -31,29 +32,56 @@ MAX_SAMPLED_ROWS = 1 << 18  # The largest k-means sample takes 0.7 GB at 1,280 d
 # The centroids are trained again if new rows would fill one cluster to this many times the mean.
 MAX_CLUSTER_GROWTH = 32
 _REPORTED_CLUSTERS = 8  # A block reports this many of the clusters that get most of its new rows.
-_KNOWN = pa.schema(
+KNOWN = pa.schema(
     [
+        ("sample_id", pa.large_string()),
         ("content", pa.uint64()),
-        ("cluster", pa.int32()),
-        ("generation", pa.int32()),
-        ("is_linked", pa.bool_()),
+        # The rows of a linked set share this name, and so do equal rows. It is null for the others.
+        # Two sets with one name only cost time, because they are always searched together.
+        ("set_name", pa.uint64()),
+        ("details_hash", pa.uint64()),  # This is null without a set, where details decide nothing.
+        ("is_crowded", pa.bool_()),
+        ("is_unsettled", pa.bool_()),  # Whether the next update must group its set again.
+        ("cluster", pa.int32()),  # Only embeddings have a cluster and a generation.
+        ("generation", pa.int32()),  # The number of the update that has added the content.
     ]
 )
+
+
+class KnownPart(NamedTuple):
+    """What the index has about a part. The default describes a new part."""
+
+    file: str = ""
+    has_same_contents: bool = False  # Whether the compared rows, keys and thumbnails are unchanged.
+    has_same_details: bool = False
 
 
 @dataclass(frozen=True)
 class Index:
     """The clusters of an update, and the stored files on which it builds."""
 
-    num_clusters: int  # With one cluster, all pairs are compared, and nothing is stored.
+    num_clusters: int = 0  # Only embeddings have clusters.
     generation: int = 0
     centroids: str = ""  # The file with the centroids, or "" if there are none yet.
-    known: tuple[str, ...] = ()  # The stored file for each part, or "" for a new part.
+    parts: tuple[KnownPart, ...] = ()  # This is empty if no earlier search is known.
+    removed: tuple[str, ...] = ()  # The files of the parts that the dataset no longer has.
 
+    @property
+    def is_stored(self) -> bool:
+        """Whether the update stores it. Embeddings without centroids are few, and all searched."""
+        return not self.num_clusters or bool(self.centroids)
 
-def known_path(table: str, update: str, origin: str) -> str:
-    """Return the file in which an update stores the rows of the part with this origin."""
-    return f"{table}/{INDEX_FOLDER}/{update}/{origin.replace('/', '-')}{SUFFIX}"
+    def read(self, job: Job, part: int) -> pa.Table:
+        """Return the `KNOWN` rows of a part."""
+        file = self.parts[part].file if self.parts else ""
+        return job.storage.read_table(file) if file else KNOWN.empty_table()
+
+    def overfills_cluster(self, job: Job, num_new_rows: int) -> bool:
+        """Return whether so many new rows in one cluster need new centroids.
+
+        They are unlike the old rows, and would all be compared with each other.
+        """
+        return num_new_rows > MAX_CLUSTER_GROWTH * job.num_rows / self.num_clusters
 
 
 def assign_all_clusters(job: Job, index: Index, flow: Dataflow) -> tuple[Index, int]:
@@ -67,9 +95,9 @@ def assign_all_clusters(job: Job, index: Index, flow: Dataflow) -> tuple[Index, 
     new_rows: Counter[int] = Counter()
     for summary in summaries:
         new_rows.update(dict(zip(summary["clusters"], summary["new_rows"], strict=True)))
-    max_rows = MAX_CLUSTER_GROWTH * job.num_rows / index.num_clusters
-    if is_reused and max(new_rows.values(), default=0) > max_rows:
-        # The new rows are unlike the old ones, and would all be compared with each other.
+    # For a partial job, `changes` has checked the growth against the size of the whole dataset.
+    is_overfilled = index.overfills_cluster(job, max(new_rows.values(), default=0))
+    if is_reused and is_overfilled and not job.is_partial:
         return assign_all_clusters(job, Index(index.num_clusters), flow)
     return index, sum(summary["num_queries"] for summary in summaries)
 
@@ -104,19 +132,17 @@ def assign_clusters(job: Job, index: Index, block: int) -> pa.Table:
     """Write the columns that `EmbeddingSearch.create_entries` needs, and return one summary row."""
     assert isinstance(job.search, EmbeddingSearch)
     rows = job.read_distinct(block, ["content", "key"])
-    known_file = index.known[job.blocks[block].part] if index.known else ""
-    known = job.storage.read_table(known_file) if known_file else _KNOWN.empty_table()
+    known = index.read(job, job.blocks[block].part)
     known = known.take(pc.index_in(rows["content"], known["content"].combine_chunks()))
     is_new = known["content"].is_null().to_numpy()
-    is_query = known["is_linked"].fill_null(True).to_numpy()
+    is_query = is_new | known["set_name"].is_valid().to_numpy()
 
     # Each row lists its clusters from near to far. The value -1 stands for none.
     clusters = np.full((len(rows), job.search.semantic.probes), -1, np.int32)
     clusters[:, 0] = known["cluster"].fill_null(0).to_numpy()
     if index.centroids and is_query.any():
         centroids = job.storage.read_table(index.centroids)["centroid"]
-        nearest = job.search.find_clusters(rows["key"].filter(is_query), centroids)
-        clusters[is_query, : nearest.shape[1]] = nearest
+        clusters[is_query] = job.search.find_clusters(rows["key"].filter(is_query), centroids)
 
     columns = {
         "clusters": pa.FixedSizeListArray.from_arrays(clusters.ravel(), clusters.shape[1]),
@@ -145,9 +171,22 @@ def read_keys(job: Job, block: int) -> pa.Table:
     return rows
 
 
-def known_rows(job: Job, block: int, is_linked: Mask) -> pa.Table:
-    """Return what the index stores about a block, given which of its distinct rows are linked."""
-    clusters = job.storage.read_table(job.path("clusters", block))
-    contents = job.read_distinct(block, ["content"])["content"]
-    nearest = pc.list_element(clusters["clusters"], 0)
-    return pa.table([contents, nearest, clusters["generation"], pa.array(is_linked)], _KNOWN)
+def add_clusters(job: Job, block: int, distinct: pa.Table) -> pa.Table:
+    """Add the ``cluster`` and ``generation`` of `KNOWN` to the distinct rows of a block."""
+    clusters = generations = pa.nulls(len(distinct), pa.int32())
+    if isinstance(job.search, EmbeddingSearch):
+        assigned = job.storage.read_table(job.path("clusters", block))
+        clusters = pc.list_element(assigned["clusters"], 0)
+        generations = assigned["generation"]
+    return distinct.append_column("cluster", clusters).append_column("generation", generations)
+
+
+def write_known(job: Job, index: Index, part: int, rows: pa.Table) -> str:
+    """Store the `KNOWN` rows of a part, and return their file. Unchanged rows keep their file."""
+    rows = rows.sort_by("sample_id")
+    if index.parts and index.parts[part].file and rows.equals(index.read(job, part)):
+        return index.parts[part].file
+    name = job.parts[part].origin.replace("/", "-")
+    path = f"{job.table}/{INDEX_FOLDER}/{job.name}/{name}{SUFFIX}"
+    job.storage.write_rows(path, rows.combine_chunks())
+    return path

@@ -14,11 +14,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import DUPLICATES
-from nextscale.pipelines.decisions.duplicates import index
 from nextscale.pipelines.decisions.duplicates.blocks import BLOCK_SHIFT, Job, positions_of
 from nextscale.pipelines.decisions.duplicates.buckets import (
     Integers,
-    Mask,
     count_equal,
     distinct_pairs,
     find_linked_sets,
@@ -27,13 +25,19 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
 )
 from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, CandidateSearch
 from nextscale.pipelines.decisions.duplicates.groups import form_groups
+from nextscale.pipelines.decisions.duplicates.index import (
+    KNOWN,
+    Index,
+    add_clusters,
+    read_keys,
+    write_known,
+)
 from nextscale.pipelines.engine.dataflow import GROUP_KEY
 
 MAX_LARGEST = 20  # The table's metadata lists this many of the largest groups.
-_GROUP_COLUMNS = ("group", "group_size", "group_captions")
 
 
-def _send(rows: pa.Table, group_keys: Integers) -> pa.Table:
+def send(rows: pa.Table, group_keys: Integers) -> pa.Table:
     """Return the rows with the keys of their next groups."""
     names = [name for name in rows.column_names if name != GROUP_KEY]
     return rows.select(names).append_column(GROUP_KEY, pa.array(group_keys.astype(np.int64)))
@@ -41,13 +45,13 @@ def _send(rows: pa.Table, group_keys: Integers) -> pa.Table:
 
 def _send_to_blocks(rows: pa.Table, column: str = "row") -> pa.Table:
     """Address each row to the block of the row number in ``column``."""
-    return _send(rows, rows[column].to_numpy() >> BLOCK_SHIFT)
+    return send(rows, rows[column].to_numpy() >> BLOCK_SHIFT)
 
 
-def _send_by_hash(rows: pa.Table, column: str, num_groups: int) -> pa.Table:
+def send_by_hash(rows: pa.Table, column: str, num_groups: int) -> pa.Table:
     """Address the rows so that equal values of ``column`` meet."""
     hashes = mix(rows[column].to_numpy()) >> np.uint64(32)
-    return _send(rows, (hashes % np.uint64(num_groups)).astype(np.int64))
+    return send(rows, (hashes % np.uint64(num_groups)).astype(np.int64))
 
 
 def key_of(group: pa.Table) -> int:
@@ -62,12 +66,12 @@ def _to_links(pairs: Integers) -> pa.Table:
 
 def create_entries(job: Job, block: int) -> pa.Table:
     """Return the entries of a block's distinct rows, addressed so that similar ones meet."""
-    rows = index.read_keys(job, block)
+    rows = read_keys(job, block)
     if not len(rows):
         return rows
     entries = job.search.create_entries(rows)
     group_keys = entries["slot"].to_numpy().astype(np.int64) % job.num_groups
-    return _send(entries, group_keys)
+    return send(entries, group_keys)
 
 
 def link_entries(job: Job, entries: pa.Table) -> pa.Table:
@@ -126,7 +130,7 @@ def _in_both_directions(links: pa.Table) -> pa.Table:
 
 def send_to_both_ends(num_groups: int, links: pa.Table) -> pa.Table:
     """Address each link to both of its rows, so that a group has all links of its own rows."""
-    return _send_by_hash(_in_both_directions(links), "row", num_groups)
+    return send_by_hash(_in_both_directions(links), "row", num_groups)
 
 
 def contract_links(links: pa.Table) -> pa.Table:
@@ -168,10 +172,10 @@ def _without_repeats(members: pa.Table) -> pa.Table:
 def attach_order(job: Job, members: pa.Table) -> pa.Table:
     """Add the values by which `cut_large_sets` sorts, and address a block's rows to their sets."""
     members = _without_repeats(members)
-    rows = index.read_keys(job, key_of(members)).take(positions_of(members["row"]))
+    rows = read_keys(job, key_of(members)).take(positions_of(members["row"]))
     members = members.append_column("order", pa.array(job.search.sort_keys(rows)))
     members = members.append_column("content", rows["content"])
-    return _send_by_hash(members, "linked_set", job.num_groups)
+    return send_by_hash(members, "linked_set", job.num_groups)
 
 
 def cut_large_sets(job: Job, members: pa.Table) -> pa.Table:
@@ -202,68 +206,112 @@ def attach_details(job: Job, members: pa.Table) -> pa.Table:
     rows = job.read_distinct(key_of(members)).take(positions_of(members["row"]))
     for name in ("linked_set", "is_cut"):
         rows = rows.append_column(name, members[name])
-    return _send_by_hash(rows, "linked_set", job.num_groups)
+    return send_by_hash(rows, "linked_set", job.num_groups)
 
 
 def group_sets(job: Job, rows: pa.Table) -> pa.Table:
     """Divide linked sets into duplicate groups, and address each row to its part."""
     groups = form_groups(rows, job.search, job.thumbnail_check)
+    positions = pc.index_in(groups["row"], rows["row"].combine_chunks())
+    rows = rows.select(["linked_set", "is_cut", "content", "sample_id", "was_kept"]).take(positions)
+    groups = groups.append_column("set_name", _name_for_index(rows))
+    groups = groups.append_column("is_unsettled", _find_unsettled(rows, groups["group"]))
     blocks, indices = np.unique(groups["row"].to_numpy() >> BLOCK_SHIFT, return_inverse=True)
     parts = np.array([job.blocks[block].part for block in blocks])
-    return _send(groups, parts[indices])
+    return send(groups, parts[indices])
 
 
-def write_grouped_part(job: Job, stores_index: bool, groups: pa.Table) -> pa.Table:
+def _name_for_index(rows: pa.Table) -> pa.Array:
+    """Return for each row the lowest content of its linked set, which outlasts the row numbers."""
+    linked_sets, indices = np.unique(rows["linked_set"].to_numpy(), return_inverse=True)
+    names = np.full(len(linked_sets), np.iinfo(np.uint64).max)
+    np.minimum.at(names, indices, rows["content"].to_numpy())
+    # All pieces of cut sets share one name, because a change in one piece moves the cuts.
+    return pa.array(np.where(rows["is_cut"].to_numpy(), np.uint64(0), names[indices]))
+
+
+def _find_unsettled(rows: pa.Table, groups: pa.ChunkedArray) -> pa.Array:
+    """Mark the new representatives in sets that also have an earlier one.
+
+    The earlier one has won their ties. The next search may give the other one some of its copies.
+    """
+    is_representative = pc.equal(rows["sample_id"], groups).to_numpy()
+    was_kept = rows["was_kept"].to_numpy()
+    linked_sets = rows["linked_set"].to_numpy()
+    has_earlier = np.isin(linked_sets, linked_sets[is_representative & was_kept])
+    return pa.array(is_representative & ~was_kept & has_earlier)
+
+
+def write_grouped_part(job: Job, index: Index, groups: pa.Table) -> pa.Table:
     """Call `write_part` for the part to which the rows of `group_sets` are addressed."""
-    return write_part(job, stores_index, key_of(groups), groups)
+    return write_part(job, index, key_of(groups), groups)
 
 
-def write_part(
-    job: Job, stores_index: bool, number: int, groups: pa.Table | None = None
-) -> pa.Table:
+def write_part(job: Job, index: Index, number: int, groups: pa.Table | None = None) -> pa.Table:
     """Write a part of the table, and return one row with its ``number`` and a JSON ``summary``.
 
     Args:
         job: The shared settings of the deduplication.
-        stores_index: Whether to write the part's file of the index, too.
+        index: The index, whose file for this part is written too.
         number: The part's index in `Job.parts`.
-        groups: The results of `form_groups` for the part's linked rows, if it has any.
+        groups: The results of `group_sets` for the part's linked rows, if it has any.
     """
     part = job.parts[number]
-    results = []
-    known = []
-    for block in job.blocks_of(number):
-        distinct, is_linked = _assign_groups(job, block, groups)
-        members = job.storage.read_table(job.path("members", block))
-        rows = distinct.take(members["position"]).append_column("sample_id", members["sample_id"])
-        is_representative = pc.equal(rows["group"], rows["sample_id"])
-        results.append(rows.append_column("representative", is_representative))
-        if stores_index:
-            known.append(index.known_rows(job, block, is_linked))
+    tables = [_assign_groups(job, block, groups) for block in job.blocks_of(number)]
+    known = [KNOWN.empty_table(), *(table.select(KNOWN.names) for table in tables)]
+    results = [DUPLICATES.empty_table(), *tables]
+    if job.is_partial and index.parts[number].file:
+        known.append(_read_unselected(job, index, number))
+        previous = job.storage.read_table(part.results[0])
+        ids = known[-1]["sample_id"].combine_chunks()
+        results.append(previous.filter(pc.is_in(previous["sample_id"], ids)))
 
-    if stores_index:
-        job.write(index.known_path(job.table, job.name, part.origin), pa.concat_tables(known))
-    rows = pa.concat_tables(results).select(DUPLICATES.names)
+    known_rows = pa.concat_tables(known)
+    known_file = write_known(job, index, number, known_rows) if index.is_stored else ""
+    rows = pa.concat_tables(table.select(DUPLICATES.names).cast(DUPLICATES) for table in results)
     record = part.writer.write(part.origin, lambda: rows)
-    summary = _count_groups(rows) | {"record": asdict(record)}
-    summary["crowded"] = 0 if groups is None else pc.sum(groups["is_crowded"]).as_py()
+    summary = _count_groups(rows) | {"record": asdict(record), "known_file": known_file}
+    summary["crowded"] = pc.sum(known_rows["is_crowded"]).as_py() or 0
     return pa.table({"number": [number], "summary": [json.dumps(summary)]})
 
 
-def _assign_groups(job: Job, block: int, groups: pa.Table | None) -> tuple[pa.Table, Mask]:
-    """Return the group of each distinct row of a block, and a mask of the linked ones."""
-    distinct = job.read_distinct(block, ["row", "sample_id", "count", "captions"])
-    # Without links, the equal rows of the block are the whole group.
-    num_captions = pc.list_value_length(distinct["captions"]).cast(pa.int64())
-    columns = [distinct["sample_id"], distinct["count"], num_captions]
-    if groups is None:
-        return pa.table(columns, _GROUP_COLUMNS), np.zeros(len(distinct), np.bool_)
+def _read_unselected(job: Job, index: Index, part: int) -> pa.Table:
+    """Return the known rows of a part that a partial job leaves as they are."""
+    known = index.read(job, part)
+    if not job.parts[part].num_rows:
+        return known
+    selected = job.storage.read_table(job.path("selected", part))["sample_id"].combine_chunks()
+    return known.filter(pc.invert(pc.is_in(known["sample_id"], selected)))
 
-    linked = groups.take(pc.index_in(distinct["row"], groups["row"].combine_chunks()))
-    columns = [
-        pc.coalesce(linked[name], own) for name, own in zip(_GROUP_COLUMNS, columns, strict=True)
-    ]
-    return pa.table(columns, _GROUP_COLUMNS), linked["row"].is_valid().to_numpy()
+
+def _assign_groups(job: Job, block: int, groups: pa.Table | None) -> pa.Table:
+    """Return the columns of `DUPLICATES` and `KNOWN` for each compared row of a block."""
+    distinct = job.read_distinct(block, ["row", "content", "sample_id", "count", "captions"])
+    # Without links, the equal rows of the block are the whole group.
+    columns = {
+        "group": distinct["sample_id"],
+        "group_size": distinct["count"],
+        "group_captions": pc.list_value_length(distinct["captions"]).cast(pa.int64()),
+        "set_name": pc.if_else(pc.greater(distinct["count"], 1), distinct["content"], None),
+        "is_crowded": pa.repeat(False, len(distinct)),
+        "is_unsettled": pa.repeat(False, len(distinct)),
+    }
+    if groups is not None:
+        linked = groups.take(pc.index_in(distinct["row"], groups["row"].combine_chunks()))
+        columns = {name: pc.coalesce(linked[name], own) for name, own in columns.items()}
+    assigned = add_clusters(job, block, pa.table(columns | {"content": distinct["content"]}))
+
+    members = job.storage.read_table(job.path("members", block))
+    rows = assigned.take(members["position"])
+    ids = members["sample_id"]
+    is_best = pc.equal(distinct["sample_id"].take(members["position"]), ids)
+    columns = dict(zip(rows.column_names, rows.columns, strict=True)) | {
+        "sample_id": ids,
+        "representative": pc.equal(rows["group"], ids),
+        "details_hash": pc.if_else(rows["set_name"].is_valid(), members["details_hash"], None),
+        "is_crowded": pc.and_(rows["is_crowded"], is_best),  # Equal rows count once.
+    }
+    return pa.table(columns)
 
 
 def _count_groups(rows: pa.Table) -> dict[str, Any]:

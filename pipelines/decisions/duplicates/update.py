@@ -1,17 +1,18 @@
 """The steps of deduplication, which all kinds share. They only differ in their `Search`.
 
-1. read: Each block merges its equal rows (`blocks`). Embeddings get their clusters (`index`).
-2. link: Entries are grouped by slot, and similar ones are linked.
-3. confirm: For crops, each row's few nearest candidates are compared, and only copies are linked.
-4. connect: The links are contracted until each row knows its linked set.
-5. group: The rows are grouped by set, and each set is divided into duplicate groups (`groups`).
-6. write: The results are grouped by part. A part with unchanged content keeps its file.
+1. select: An update only continues with the rows that its changes can affect (`changes`).
+2. read: Each block merges its equal rows (`blocks`). Embeddings get their clusters (`index`).
+3. link: Entries are grouped by slot, and similar ones are linked.
+4. confirm: For crops, each row's few nearest candidates are compared, and only copies are linked.
+5. connect: The links are contracted until each row knows its linked set.
+6. group: The rows are grouped by set, and each set is divided into duplicate groups (`groups`).
+7. write: The results replace those of the selected rows. An unchanged part keeps its file.
 
 The functions of the tasks are in `steps`. A large dataset runs them on Ray Data, and a small one in
 a loop (see `engine.dataflow`). A step that would shuffle too much at once sends its rows through
 files in the workspace (see `engine.exchange`), so each block is read a fixed number of times. The
 only group that can grow with the dataset has the row numbers of one giant linked set. A search
-for crops that is too large for a loop always does so. An interrupted run keeps the files of step 1
+for crops that is too large for a loop always does so. An interrupted run keeps the files of step 2
 and of these shuffles, with the result of each section, and repeats the other steps.
 """
 
@@ -30,6 +31,7 @@ from nextscale.infra.tables.records import Part
 from nextscale.pipelines.decisions.duplicates import steps
 from nextscale.pipelines.decisions.duplicates.blocks import Job, write_distinct
 from nextscale.pipelines.decisions.duplicates.buckets import NUM_SLOTS
+from nextscale.pipelines.decisions.duplicates.changes import select_affected
 from nextscale.pipelines.decisions.duplicates.crops import CANDIDATE_BYTES, CandidateSearch
 from nextscale.pipelines.decisions.duplicates.index import Index, assign_all_clusters
 from nextscale.pipelines.engine.dataflow import (
@@ -54,24 +56,28 @@ LINKS_PER_GROUP = 1 << 20  # A task connects this many links in a few seconds.
 class Result:
     parts: tuple[Part, ...]
     counts: dict[str, Any]  # See `steps.summarize`. ``searched`` is the number of queries.
-    index: Index | None
+    index: Index
+    known_files: tuple[str, ...]  # The index's new file for each part, if it is stored.
 
 
-def find_duplicates(job: Job, index: Index | None) -> Result:
-    """Find the duplicate groups and write the table's parts. Only embeddings have an ``index``."""
+def find_duplicates(job: Job, index: Index) -> Result:
+    """Find the duplicate groups, and write the parts of the table and of the index."""
     is_large = job.num_rows * job.search.row_bytes > MAX_LOOP_BYTES
     return run_dataflow(partial(_run_steps, job, index), job.task_bytes, is_large=is_large)
 
 
-def _run_steps(job: Job, index: Index | None, flow: Dataflow) -> Result:
+def _run_steps(job: Job, index: Index, flow: Dataflow) -> Result:
     def report(message: str) -> None:
         if isinstance(flow, RayData):  # A loop ends too soon to need progress.
             logger.info(f"  {job.table:<28} {message}")
 
+    if index.parts:
+        report(f"finding the changes among {job.num_rows:,} rows")
+        job = select_affected(job, index, flow)
     report(f"reading {job.num_rows:,} rows")
     flow.map_numbers(partial(write_distinct, job), range(len(job.blocks)))
     num_queries = job.num_rows
-    if index is not None:
+    if index.num_clusters:
         index, num_queries = assign_all_clusters(job, index, flow)
 
     report(f"searching for the neighbours of {num_queries:,} rows")
@@ -91,9 +97,10 @@ def _run_steps(job: Job, index: Index | None, flow: Dataflow) -> Result:
     details = flow.map_groups(partial(steps.attach_details, job), members)
     groups = flow.map_groups(partial(steps.group_sets, job), details)
 
-    summaries = _write_parts(job, groups, flow, stores_index=bool(index and index.centroids))
+    summaries = _write_parts(job, index, groups, flow)
     parts = tuple(Part(**summary["record"]) for summary in summaries)
-    return Result(parts, steps.summarize(summaries) | {"searched": num_queries}, index)
+    counts = steps.summarize(summaries) | {"searched": num_queries}
+    return Result(parts, counts, index, tuple(summary["known_file"] for summary in summaries))
 
 
 def _map_entries(job: Job, function: Callable[..., pa.Table], flow: Dataflow) -> Rows:
@@ -135,7 +142,7 @@ class _Shuffle:
     @property
     def folder(self) -> str:
         """The folder of its files. An interrupted run may have used another number of sections."""
-        return f"{self.job.table}/_units/{self.job.name}/{self.name}-{self.num_sections}"
+        return f"{self.job.folder}/{self.name}-{self.num_sections}"
 
     def sending(
         self, create: Callable[[Any], pa.Table], block_of: Callable[[Any], int]
@@ -205,14 +212,12 @@ def connect(links: Rows, flow: Dataflow) -> Rows:
             return flow.map_tables(steps.name_sets, links)
 
 
-def _write_parts(
-    job: Job, groups: Rows, flow: Dataflow, *, stores_index: bool
-) -> list[dict[str, Any]]:
+def _write_parts(job: Job, index: Index, groups: Rows, flow: Dataflow) -> list[dict[str, Any]]:
     """Write all parts, including those without links, and return their summaries in order."""
-    write_grouped = partial(steps.write_grouped_part, job, stores_index)
+    write_grouped = partial(steps.write_grouped_part, job, index)
     written = flow.collect(flow.map_groups(write_grouped, groups))
     without_links = sorted(set(range(len(job.parts))) - {row["number"] for row in written})
-    write = partial(steps.write_part, job, stores_index)
+    write = partial(steps.write_part, job, index)
     written += flow.collect(flow.map_numbers(write, without_links))
     written.sort(key=lambda row: row["number"])
     return [json.loads(row["summary"]) for row in written]

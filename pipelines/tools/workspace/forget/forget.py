@@ -427,7 +427,7 @@ def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
         for path in own_files(storage, f"{table}/_units"):
             yield path, "unfinished search of a killed run"
         for path in own_files(storage, f"{table}/{INDEX_FOLDER}"):
-            yield path, "index of embeddings, which the next search writes again"
+            yield path, "index of duplicates, which the next search writes again"
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         for path in unfinished_files(storage, table):
             yield path, "unfinished packs of a killed run"

@@ -2,6 +2,7 @@
 
 import math
 import random
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -9,7 +10,9 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR, SAMPLES, sample_id
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.pipelines.decisions.duplicates import blocks, update
 from nextscale.pipelines.decisions.duplicates.buckets import find_linked_sets
+from nextscale.pipelines.decisions.duplicates.crops import Cropped
 from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
 from nextscale.pipelines.decisions.duplicates.find import Duplicates, DuplicatesPhase
 from nextscale.pipelines.decisions.duplicates.signatures import NearText
@@ -36,6 +39,43 @@ CONFIG = Duplicates(
     semantic=Semantic(threshold=0.9),
     memory_gb=0.5,
 )
+CROPPED = replace(CONFIG, cropped=Cropped(threshold=0.85))
+
+
+def copies_of(images, source="a"):
+    """Return a row for each image. Rows are only similar if they have the same image."""
+    rows = []
+    for number, image in enumerate(images):
+        draw = np.random.default_rng(image)
+        id_ = sample_id(source, str(number))
+        keys = {
+            "sha256": str(image),
+            "phash": int(draw.integers(2**63)),
+            "minhash": draw.bytes(224),
+            "smooth_thumbnail": f"{image} {number}".encode(),
+        }
+        scores = {"width": 1, "height": 1, "aesthetic": int(id_[:4], 16), "failed": ""}
+        embedding = draw.choice([-1, 1], 32) / 32**0.5
+        row = {"sample_id": id_, "source": source, "embedding": embedding.tolist()}
+        rows.append(row | keys | scores)
+    return rows
+
+
+def search(storage, kind, sources, part_rows=10, config=CONFIG):
+    return make_phase(write_tables(storage, sources, part_rows), kind, config).materialize(storage)
+
+
+def result_of(record):
+    counts = [record.metadata[name] for name in ("groups", "copies", "largest", "crowded")]
+    return [part.version for part in record.parts], counts
+
+
+def use_small_tasks(patch):
+    """Divide parts into several blocks, and steps into several groups and rounds, with files."""
+    patch.setattr(blocks.Job, "task_bytes", 25_000)
+    patch.setattr(blocks, "BLOCK_ROWS", 6)
+    patch.setattr(blocks, "GROUP_ROWS", 8)
+    patch.setattr(update, "LINKS_PER_GROUP", 10)
 
 
 def link_rows(search, keys, **columns):

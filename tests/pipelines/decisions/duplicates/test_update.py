@@ -1,6 +1,5 @@
 """Deduplication gives the same groups with any tasks, and no task grows with a crowd."""
 
-import random
 import re
 from collections import Counter
 from dataclasses import replace
@@ -9,81 +8,31 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.schema import sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
-from nextscale.infra.tables.versions import remove_unused
 from nextscale.pipelines.decisions.duplicates import blocks, embeddings, find, index, update
 from nextscale.pipelines.decisions.duplicates.buckets import Search
-from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, Cropped
-from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
-from nextscale.pipelines.decisions.duplicates.find import Perceptual
-from nextscale.pipelines.decisions.duplicates.signatures import NearText
+from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES
+from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch
 from nextscale.pipelines.engine import dataflow, exchange
 from nextscale.pipelines.engine.dataflow import Loop, RayData
 from tests.pipelines.conftest import this_process
 from tests.pipelines.decisions.duplicates.example_rows import (
     CONFIG,
+    CROPPED,
+    copies_of,
     group_in_a_loop,
     make_phase,
     make_rows,
     read_groups,
     same_image,
+    search,
+    use_small_tasks,
     write_tables,
 )
 
 pytestmark = pytest.mark.integration
-CROPPED = replace(CONFIG, cropped=Cropped(threshold=0.85))
 all_kinds = pytest.mark.parametrize("kind", CONFIG.kinds)
-
-
-def copies_of(images, source="a"):
-    """Return a row for each image. Rows are only similar if they have the same image."""
-    rows = []
-    for number, image in enumerate(images):
-        draw = np.random.default_rng(image)
-        id_ = sample_id(source, str(number))
-        keys = {
-            "sha256": str(image),
-            "phash": int(draw.integers(2**63)),
-            "minhash": draw.bytes(224),
-            "smooth_thumbnail": f"{image} {number}".encode(),
-        }
-        scores = {"width": 1, "height": 1, "aesthetic": int(id_[:4], 16), "failed": ""}
-        embedding = draw.choice([-1, 1], 32) / 32**0.5
-        row = {"sample_id": id_, "source": source, "embedding": embedding.tolist()}
-        rows.append(row | keys | scores)
-    return rows
-
-
-def search(storage, kind, sources, part_rows=10, config=CONFIG):
-    return make_phase(write_tables(storage, sources, part_rows), kind, config).materialize(storage)
-
-
-def result_of(record):
-    counts = [record.metadata[name] for name in ("groups", "copies", "largest", "crowded")]
-    return [part.version for part in record.parts], counts
-
-
-def use_small_tasks(patch):
-    """Divide parts into several blocks, and steps into several groups and rounds, with files."""
-    patch.setattr(blocks.Job, "task_bytes", 25_000)
-    patch.setattr(blocks, "BLOCK_ROWS", 6)
-    patch.setattr(blocks, "GROUP_ROWS", 8)
-    patch.setattr(update, "LINKS_PER_GROUP", 10)
-
-
-@pytest.fixture
-def comparisons(monkeypatch):
-    """The pairs of thumbnails that the search for crops compares."""
-    pairs = []
-
-    def compare(thumbnail, others):
-        pairs.extend((thumbnail, other) for other in others)
-        return same_image(thumbnail, others)
-
-    monkeypatch.setattr(find, "crop_differences", compare)
-    return pairs
 
 
 @pytest.fixture
@@ -111,48 +60,6 @@ def images_by_group(storage, record, rows):
     pairs = {(groups[row["sample_id"]], row["sha256"]) for row in rows}
     assert len(pairs) == len(set(groups.values()))
     return Counter(image for _, image in pairs)
-
-
-@pytest.mark.nightly
-@all_kinds
-def test_updates_with_small_tasks_equal_a_fresh_search(tmp_path, monkeypatch, kind):
-    storage = Storage(str(tmp_path / "grown"))
-    rng = random.Random(1)
-    config = CONFIG
-    all_rows = [row | {"aesthetic": rng.random()} for row in make_rows(3, 60, "a")]  # No ties.
-    for row in all_rows:  # Pad the embeddings to the 32 values of `copies_of`.
-        row["embedding"] = row["embedding"] and row["embedding"] + [0.0] * 29
-    sources = {"a": all_rows[:15], "b": copies_of([1, 2, 3, 1, 4, 5, 6, 7, 8, 9, 2, 4], "b")}
-    for step in ("first", "add", "replace", "prefer", "remove", "source", "return", "threshold"):
-        rows = sources["a"]
-        if step == "add":
-            rows += all_rows[15:30]
-        elif step == "replace":  # A sample gets another file.
-            rows[3] = all_rows[-1] | {"sample_id": rows[3]["sample_id"]}
-        elif step == "prefer":
-            rows[10:20] = [row | {"aesthetic": 1 + rng.random()} for row in rows[10:20]]
-        elif step == "remove":
-            del rows[20:]
-            sources["b"][0] |= {"height": 0}
-        elif step == "source":
-            sources = {"c": copies_of([2, 5, 77], "c"), "a": rows}
-        elif step == "return":
-            rows += all_rows[20:30]
-        elif step == "threshold":
-            stricter_settings = {
-                "perceptual": Perceptual(radius=2),
-                "semantic": Semantic(threshold=0.95),
-            }
-            config = replace(CONFIG, near_text=NearText(threshold=0.9), **stricter_settings)
-
-        # After each change, the update must equal a search in an empty workspace.
-        with monkeypatch.context() as patch:
-            use_small_tasks(patch)
-            record = search(storage, kind, sources, config=config)
-        expected = search(Storage(str(tmp_path / step)), kind, sources, config=config)
-        assert result_of(record) == result_of(expected), step
-
-        assert storage.find(f"{record.table}/_state") == []
 
 
 def test_similar_charts_need_few_comparisons_and_form_no_large_set(
@@ -228,37 +135,6 @@ def test_a_linked_set_that_is_too_large_is_cut_and_reported(
 
 
 @pytest.mark.parametrize("kind", ["cropped", "semantic"])
-def test_an_update_only_searches_for_new_and_linked_rows(tmp_path, monkeypatch, kind, comparisons):
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)  # The rows then have an index.
-    storage = Storage(str(tmp_path))
-    images = [*range(39), 25]
-    assert search(storage, kind, {"a": copies_of(images)}, 15, CROPPED).metadata["searched"] == 40
-
-    # The last part gets three rows, of which one is a copy of row 15.
-    rows = copies_of([*images, 100, 101, 15])
-    record = search(storage, kind, {"a": rows}, 15, CROPPED)
-    assert record.metadata["searched"] == 3 + 2
-    assert read_groups(storage, record) == group_in_a_loop(rows, "exact")
-
-    # With reversed preferences, only the two pairs are searched, and their other rows are kept.
-    rows = [row | {"aesthetic": -row["aesthetic"]} for row in rows]
-    record = search(storage, kind, {"a": rows}, 15, CROPPED)
-    assert record.metadata["searched"] == 4
-    assert read_groups(storage, record) == group_in_a_loop(rows, "exact")
-
-    # The last two arguments let the cleanup remove unused files at once.
-    remove_unused(storage, record.table, 0, 1e12)
-    files = [path for path, *_ in storage.find(f"{record.table}/_state")]
-    assert files == sorted(record.metadata["files"])
-
-    # A takedown deletes the index.
-    storage.remove(f"{record.table}/_state")
-    record = search(storage, kind, {"a": rows[1:]}, 15, CROPPED)
-    assert record.metadata["searched"] == 42
-    assert read_groups(storage, record) == group_in_a_loop(rows[1:], "exact")
-
-
-@pytest.mark.parametrize("kind", ["cropped", "semantic"])
 def test_known_copies_stay_together_when_their_part_gets_more_blocks(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
     monkeypatch.setattr(blocks, "BLOCK_ROWS", 40)
@@ -267,7 +143,6 @@ def test_known_copies_stay_together_when_their_part_gets_more_blocks(tmp_path, m
         rows = [row | {"smooth_thumbnail": b"equal"} for row in copies_of(images)]
         record = search(storage, kind, {"a": rows}, 100, CROPPED)
         assert read_groups(storage, record) == group_in_a_loop(rows, "exact")
-    assert record.metadata["searched"] == 0
 
 
 def test_new_rows_that_would_fill_one_cluster_get_new_centroids(tmp_path, monkeypatch):
@@ -299,7 +174,7 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     tmp_path, kind, monkeypatch
 ):
     monkeypatch.setattr(blocks, "BLOCK_ROWS", 6)
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # The update then needs centroids.
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # Embeddings then get their first centroids.
     sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
     reference = Storage(str(tmp_path / "whole"))
     storage = Storage(str(tmp_path / "killed"))
@@ -413,18 +288,22 @@ def test_ray_data_writes_the_same_files_as_a_loop(tmp_path, ray_session, monkeyp
         "closed": copies_of([1], "closed"),
     }
     reference = Storage(str(tmp_path / "alone"))
+    # The update removes a part and a copy, and adds copies of a single image and of a linked one.
+    updated = {"a": copies_of([*images[:-1], 1, 3, 88]), "closed": sources["closed"]}
     with this_process():
-        expected = search(reference, kind, sources, 30, CROPPED)
-    assert expected.metadata["copies"] == 20
+        expected = [search(reference, kind, rows, 30, CROPPED) for rows in (sources, updated)]
+    assert [record.metadata["copies"] for record in expected] == [20, 21]
+    assert expected[1].metadata["searched"] < 25
 
     monkeypatch.setattr(update, "MAX_LOOP_BYTES", 0)
     monkeypatch.setattr(dataflow, "PARTITIONS_PER_CPU", 1)  # Each shuffle has four partitions.
     monkeypatch.setattr(EmbeddingSearch, "row_bytes", 1 << 20)
     monkeypatch.setattr(RayData, "shuffle_bytes", 30 << 20)  # The embeddings go through files.
     storage = Storage(str(tmp_path / "workers"))
-    assert search(storage, kind, sources, 30, CROPPED) == expected
-    for path in expected.metadata.get("files", ()):
-        assert storage.read(path) == reference.read(path)
+    for rows, record in zip((sources, updated), expected, strict=True):
+        assert search(storage, kind, rows, 30, CROPPED) == record
+        for path in record.metadata["files"]:
+            assert storage.read(path) == reference.read(path)
 
 
 def test_an_update_on_s3_writes_the_same_files(tmp_path, s3, monkeypatch):
@@ -436,7 +315,7 @@ def test_an_update_on_s3_writes_the_same_files(tmp_path, s3, monkeypatch):
     for count in (20, 21):
         expected, record = (search(s, "semantic", {"a": rows[:count]}) for s in (local, remote))
         assert record == expected
-    assert record.metadata["searched"] == 1 + 2  # The two copies of image 3 are in different parts.
+    assert record.metadata["searched"] == 1
     files = [[path for path, *_ in s.find(f"{record.table}/_state")] for s in (local, remote)]
     assert files[0] == files[1]
     assert remote.find(f"{record.table}/_units") == []
