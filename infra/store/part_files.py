@@ -32,6 +32,15 @@ _CODE_OPTIONS = {
         for name in ("input_xor", "target_codes")
     },
 }
+# An update of the duplicates needs the thumbnails of few, scattered samples. With small pages and
+# their index, DuckDB skips the others. Small row groups would multiply the requests of all scans.
+_THUMBNAILS = {"tiny_thumbnail", "smooth_thumbnail", "frame_changes", "pair_thumbnails"}
+_THUMBNAIL_OPTIONS = {
+    "max_rows_per_page": 64,
+    "write_page_index": True,
+    "write_statistics": ["sample_id"],
+    "use_dictionary": False,
+}
 
 
 def part_file(origin: str, digest: str) -> str:
@@ -74,6 +83,8 @@ def encode(table: pa.Table) -> bytes:
     buffer = io.BytesIO()
     rows_per_group = ROW_GROUP_ROWS_WITH_MEDIA if has_media(table.schema) else ROW_GROUP_ROWS
     options = _CODE_OPTIONS if "target_codes" in str(table.schema) else {}
+    if _THUMBNAILS.intersection(table.column_names):
+        options = _THUMBNAIL_OPTIONS
     pq.write_table(table, buffer, row_group_size=rows_per_group, compression="zstd", **options)
     return buffer.getvalue()
 

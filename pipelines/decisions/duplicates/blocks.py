@@ -23,7 +23,7 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.sql import databases
-from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql.queries import literal, scan_files
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, distinct_pairs
@@ -201,16 +201,18 @@ def read_members(job: Job, block: int) -> pa.Table:
         rows = add_embeddings(job.storage, part.embeddings, rows, job.embedding_size)
     compared = ["key"]
     if job.thumbnail_check:
-        rows = _add_thumbnails(job.storage, part.thumbnails, rows, job.thumbnail_check.column)
+        rows = _add_thumbnails(job, job.blocks[block], rows, job.thumbnail_check.column)
         compared.append(job.thumbnail_check.column)
     return rows.append_column("content", content_digests(rows, compared))
 
 
-def _add_thumbnails(storage: Storage, path: str, rows: pa.Table, column: str) -> pa.Table:
-    """Add a column of a file. A join in DuckDB would hold the thumbnails of unselected rows too."""
-    ids = storage.read_table(path, ["sample_id"])["sample_id"].combine_chunks()
-    positions = pc.index_in(rows["sample_id"], value_set=ids)
-    stored = positions.drop_null().combine_chunks()
-    thumbnails = storage.read_rows(path, stored.to_numpy(), [column]).column(0)
-    thumbnails = thumbnails.cast(pa.large_binary()).take(pc.index_in(positions, stored))
-    return rows.append_column(column, thumbnails)
+def _add_thumbnails(job: Job, block: Block, rows: pa.Table, column: str) -> pa.Table:
+    """Add the thumbnails to some rows of a block."""
+    condition = block.id_range
+    if job.is_partial:  # DuckDB only skips the pages of the other rows if the ids are literals.
+        ids = rows["sample_id"].to_pylist() or [""]
+        condition += f" AND sample_id IN ({', '.join(map(literal, ids))})"
+    file = scan_files(job.storage, [job.parts[block.part].thumbnails])
+    stored = job.query(f"SELECT sample_id, {column} FROM {file} WHERE {condition}")
+    positions = pc.index_in(rows["sample_id"], stored["sample_id"].combine_chunks())
+    return rows.append_column(column, stored[column].take(positions))

@@ -5,6 +5,7 @@ import os
 import random
 import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -21,10 +22,12 @@ from tests.pipelines.decisions.duplicates.example_rows import (
     CROPPED,
     copies_of,
     group_in_a_loop,
+    make_phase,
     read_groups,
     result_of,
     search,
     use_small_tasks,
+    write_tables,
 )
 
 pytestmark = pytest.mark.integration
@@ -186,6 +189,25 @@ def test_an_update_only_copies_and_compares_affected_rows(tmp_path, kind, copied
     # A takedown deletes the index.
     storage.remove(f"{record.table}/_state")
     assert len(update_to(rows[1:])[1]) == len(rows) - 1
+
+
+def count_read_bytes():
+    """Return the bytes that this process has read so far, including those of DuckDB."""
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
+@pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux")
+def test_an_update_reads_few_of_the_old_thumbnails(tmp_path):
+    storage = Storage(str(tmp_path))
+    rows = copies_of([*range(640), 100, 500])
+    for row in rows:
+        row["smooth_thumbnail"] += b" " + os.urandom(10_000)
+    search(storage, "cropped", {"a": rows[:640]}, 640, CROPPED)
+    phase = make_phase(write_tables(storage, {"a": rows}, 640), "cropped", CROPPED)
+
+    bytes_before = count_read_bytes()
+    assert phase.materialize(storage).metadata["copies"] == 2
+    assert count_read_bytes() - bytes_before < 640 * 10_000 / 2
 
 
 def test_a_new_image_selects_few_of_many_similar_charts(tmp_path, copied):
