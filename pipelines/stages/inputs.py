@@ -263,7 +263,7 @@ def _read_sliced_samples(part: _StoredPart, num_slices: int) -> tuple[pa.Table, 
     return rows, slices_of(rows, num_slices)
 
 
-@lru_cache(maxsize=4)  # A slice needs decisions, texts, variants and crops.
+@lru_cache(maxsize=8)  # A slice needs decisions, texts, variants, and some groups of scores.
 def _read_cached(part: _StoredPart, columns: tuple[str, ...]) -> pa.Table:
     return part.storage.read_table(part.path, list(columns))
 
@@ -313,9 +313,9 @@ class ScoreColumns:
     ) -> pa.ChunkedArray:
         """Read the score ``name`` for the given sample ids. A sample without it gets null."""
         for record in self.of(dataset_part.source):
-            table = read_for_slice(
-                storage, dataset_part, record, dataset_part.part, "sample_id", name
-            )
+            # With all names, one cached read serves each of them.
+            columns = dict.fromkeys(("sample_id", *self.names, name))
+            table = read_for_slice(storage, dataset_part, record, dataset_part.part, *columns)
             if name in table.column_names:
                 positions = pc.index_in(samples, table["sample_id"].combine_chunks())
                 return table[name].take(positions)

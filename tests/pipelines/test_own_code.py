@@ -25,7 +25,7 @@ from nextscale.infra.networks.hub import find_checkpoint
 from nextscale.infra.tables.records import row_spec
 from nextscale.operators.operator import with_defaults
 from tests.conftest import published
-from tests.pipelines.projects import command, save_image, save_recipe, select
+from tests.pipelines.projects import command, read_segments, save_image, save_recipe, select
 from tests.pipelines.ray_data.chains import LocalDataset
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/own-operator.md").read_text(encoding="utf-8")
@@ -198,8 +198,8 @@ def sharpness(file, left, top, right, bottom):
 
 
 def document_images():
-    query = "SELECT key, segments[2].image FROM documents JOIN samples ON sample_id = sample_ids[1]"
-    return dict(select(f"{query} WHERE documents.error IS NULL"))
+    keys = dict(select("SELECT sample_id, key FROM samples"))
+    return {keys[image["sample_id"]]: image["image"] for _, (_, image) in read_segments("pool")}
 
 
 def exported_images(*options):

@@ -2,13 +2,11 @@
 
 import ast
 import inspect
-import io
 import json
 import shutil
 from dataclasses import replace
 
 import pytest
-from PIL import Image
 
 from nextscale.infra.errors import ConfigError, WorkspaceBusyError
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
@@ -59,7 +57,7 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
     storage = Storage(run.run(build_recipe(recipe)).workspace)
     [document] = storage.read_table(tokenized[0].path(0)).to_pylist()
     # The first image was square and would be 256 pixels wide, so this is a replacement.
-    assert Image.open(io.BytesIO(document["segments"][1]["image"])).width > 256
+    assert document["segments"][1]["width"] > 256
 
 
 @pytest.mark.usefixtures("ray_session")

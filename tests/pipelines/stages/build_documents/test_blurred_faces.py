@@ -11,6 +11,7 @@ from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.tools.workspace.init import create_recipe
+from tests.pipelines.projects import read_segments
 from tests.sample_images import FACE_BOX, portrait
 
 
@@ -37,9 +38,8 @@ def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
     def sharp_images(**documents):
         """Return whether each image still has its contrast, by the last word of its caption."""
         recipe = recipe_for(folder, **documents)
-        record = curate(recipe)
-        rows = recipe.storage.read_table(record.path(0)).to_pylist()
-        segments = [row["segments"] for row in rows if not row["error"]]
+        curate(recipe)
+        segments = [segments for _, segments in read_segments("faces", recipe.workspace)]
         return {
             text["text"].split()[-1]: bool(np.ptp(decode(image["image"]).rgb) > 120)
             for text, image in segments

@@ -28,6 +28,7 @@ from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.tools.workspace.forget.forget import forget
 from nextscale.pipelines.tools.workspace.forget.removal import select_samples
 from tests.misbehaving_server import Server, misbehaving_server
+from tests.pipelines.projects import read_segments
 
 DOWNLOADS = {"operator": {"allow_private": True, "retries": 0, "timeout_s": 30}}
 
@@ -89,9 +90,9 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
         assert con.execute(
             "SELECT http_status, length > 0, final_url = url FROM downloads ORDER BY url"
         ).fetchall() == [(200, True, True), (200, True, True), (404, None, None), (503, None, None)]
-        documents = con.execute("SELECT segments FROM documents WHERE error IS NULL").fetchall()
+    documents = read_segments("laion", recipe.workspace)
     # Both documents exist, and their images can be opened.
-    sizes = {Image.open(io.BytesIO(s["image"])).size for (d,) in documents for s in d if s["image"]}
+    sizes = {Image.open(io.BytesIO(s["image"])).size for _, d in documents for s in d if s["image"]}
     assert len(documents) == 2
     assert sizes
 
