@@ -362,7 +362,7 @@ def _part_fingerprints(
     # Only the used columns are hashed. New copies change the group sizes in nearly all parts, but
     # rules rarely read the sizes.
     tasks = ((used_duplicate_columns(part),) for part in parts)
-    duplicate_digests = _map_parts(con, storage, _digest_columns, tasks, parts)
+    duplicate_digests = _map_parts(con, storage, _digest_columns, tasks, _count_rows(parts))
     return [
         digest(rules_digest, part.place.origin, *part.versions, duplicate_digest)
         for part, duplicate_digest in zip(parts, duplicate_digests, strict=True)
@@ -406,7 +406,8 @@ def _update_parts(
         )
         for number, part in outdated.items()
     )
-    for written in _map_parts(con, storage, _write_part, tasks, outdated.values(), cut_tables):
+    sizes = _count_rows(outdated.values())
+    for written in _map_parts(con, storage, _write_part, tasks, sizes, cut_tables):
         stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
     progress.close()
@@ -418,28 +419,32 @@ def _map_parts(
     storage: Storage,
     work: Callable[..., T],
     arguments: Iterable[tuple[Any, ...]],
-    parts: Collection[ScoredPart],
+    sizes: Collection[int],
     tables: Iterable[str] = (),
 ) -> Iterator[T]:
-    """Yield ``work(con, storage, *values)`` for the ``arguments`` of each of the ``parts``.
+    """Yield ``work(con, storage, *values)`` for the ``arguments`` of parts with these ``sizes``.
 
     Many parts are processed by tasks. Each task has its own DuckDB connection, with a copy of the
     small ``tables`` in ``con``.
     """
-    if len(parts) < MIN_PARTS_FOR_TASKS:
+    if len(sizes) < MIN_PARTS_FOR_TASKS:
         return (work(con, storage, *values) for values in arguments)
     table_rows = {name: con.table(name).to_arrow_table() for name in tables}
-    tasks = ((storage, table_rows, work, batch) for batch in _batch_arguments(arguments, parts))
+    tasks = ((storage, table_rows, work, batch) for batch in _batch_arguments(arguments, sizes))
     return chain.from_iterable(parallel_map(_run_task, tasks))
 
 
-def _batch_arguments(arguments: Iterable[T], parts: Iterable[ScoredPart]) -> Iterator[list[T]]:
+def _count_rows(parts: Iterable[ScoredPart]) -> list[int]:
+    return [part.num_rows for part in parts]
+
+
+def _batch_arguments(arguments: Iterable[T], sizes: Iterable[int]) -> Iterator[list[T]]:
     """Yield the parts' ``arguments`` in one batch per task. Small parts share a batch."""
     batch = []
     num_rows = 0
-    for values, part in zip(arguments, parts, strict=True):
+    for values, size in zip(arguments, sizes, strict=True):
         batch.append(values)
-        num_rows += part.num_rows
+        num_rows += size
         if num_rows >= ROWS_PER_TASK or len(batch) == MAX_PARTS_PER_TASK:
             yield batch
             batch = []
@@ -582,16 +587,19 @@ def _scan_parts(
 ) -> Iterator[pa.Table]:
     """Implement `Scan` for some ``columns`` of the rows that meet a condition with the ``cuts``."""
 
-    def query_of(part: ScoredPart) -> str:
-        rows = f"SELECT {columns} FROM ({scores_and_topic_sql(storage, (part,))}) WHERE {condition}"
+    def query_of(batch: tuple[ScoredPart, ...]) -> str:
+        rows = f"SELECT {columns} FROM ({scores_and_topic_sql(storage, batch)}) WHERE {condition}"
         return (
             f"WITH ranked AS (FROM ({rows}) WHERE topic IS NOT NULL AND value IS NOT NULL) {query}"
         )
 
     for name, rows in tables.items():
         con.register(name, rows)
-    queries = ((query_of(part),) for part in parts)
-    yield from _map_parts(con, storage, _fetch, queries, parts, [*cuts, *tables])
+    # Planning the paper's rules takes as long as applying them to 5,000 rows.
+    batches = list(map(tuple, _batch_arguments(parts, _count_rows(parts))))
+    queries = ((query_of(batch),) for batch in batches)
+    sizes = [sum(_count_rows(batch)) for batch in batches]
+    yield from _map_parts(con, storage, _fetch, queries, sizes, [*cuts, *tables])
     for name in tables:
         con.unregister(name)
 

@@ -20,7 +20,7 @@ MARGIN_DEVIATIONS = 5.0
 _MIN_RATE_GROWTH = 4  # The samples of very many small topics narrow nothing, and have to grow.
 
 Scan = Callable[[str, Mapping[str, pa.Table]], Iterable[pa.Table]]
-"""Runs a query for each part, with some named tables. The query reads the part as ``ranked``.
+"""Runs a query for each batch of parts, with some named tables. It reads their rows as ``ranked``.
 
 ``ranked`` has the columns ``topic``, ``value`` and ``sample_id``, none of which is null.
 """
