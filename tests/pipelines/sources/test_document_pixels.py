@@ -33,7 +33,7 @@ from tests.pipelines.projects import command, save_recipe, save_rows, select
 
 pytestmark = pytest.mark.usefixtures("without_summaries")
 
-SEEDS = range(int(os.environ.get("NEXTSCALE_HISTORIES", "0")))
+SEEDS = range(int(os.environ.get("NEXTSCALE_HISTORIES", "1")))
 TURNED = {"exif": json.dumps({"Image Orientation": "Rotated 90 CW"})}
 # These are reduced while decoding, square, too small, at the limit of cropping, and beyond it.
 SIZES = ((901, 610), (300, 300), (100, 100), (1000, 700), (150, 215), (131, 600))
@@ -126,13 +126,9 @@ def change_source(rng, tars, unused):
             write_tar(f"photos/{name}.tar", samples)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(0, marks=[pytest.mark.integration, pytest.mark.promise]),
-        *(pytest.param(1 + seed, marks=pytest.mark.nightly) for seed in (0, *SEEDS[1:])),
-    ],
-)
+@pytest.mark.integration
+@pytest.mark.promise
+@pytest.mark.parametrize("seed", SEEDS)
 def test_references_and_pixels_give_the_same_bytes_in_a_random_history(seed):
     rng = random.Random(seed)
     tars = {"0": {f"image{number}": number for number in range(12)}}
