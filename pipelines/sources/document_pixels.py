@@ -7,7 +7,8 @@ document of a plain image therefore stores a reference (`schema.SOURCE_FILE_TYPE
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, SOURCE_FILE, SOURCE_FI
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.level_image import LevelImage
+from nextscale.pipelines.engine.unit_reader import MAX_BATCH_BYTES
 from nextscale.pipelines.sources.compressed import SourceStorage, compression_of
 from nextscale.pipelines.sources.dropped_orientation import (
     orientation_in_metadata,
@@ -118,10 +120,10 @@ def with_pixels(storage: Storage, documents: TableRecord, rows: pa.Table) -> pa.
         (number, segment)
         for number, segments in enumerate(all_segments)
         for segment in segments or ()
-        if segment[SOURCE_FILE]
+        if segment[SOURCE_FILE] and not errors[number]
     ]
-    files, problems = _read_files(storage, documents, references.drop_null().to_pylist())
-    for (number, segment), data, problem in zip(referring, files, problems, strict=True):
+    files = _read_in_turn(storage, documents, [segment[SOURCE_FILE] for _, segment in referring])
+    for (number, segment), (data, problem) in zip(referring, files, strict=True):
         error = problem or _replace_reference(segment, data or b"")
         if error:
             errors[number] = error
@@ -137,6 +139,18 @@ def require_pixels(storage: Storage, documents: TableRecord, rows: pa.Table) -> 
     if len(new_errors):
         raise StorageError(f"{documents.table}: {new_errors[0]['message']}")
     return loaded
+
+
+def _read_in_turn(
+    storage: Storage, documents: TableRecord, references: Sequence[Row]
+) -> Iterator[tuple[bytes | None, dict[str, str] | None]]:
+    """Yield the results of `_read_files`, and hold about `MAX_BATCH_BYTES` of files at a time."""
+    # A table does not know the sizes of its files, and a photograph has up to a byte per pixel.
+    sizes = [item["length"] or item["height"] * item["width"] for item in references]
+    starts = np.cumsum([0, *sizes])[:-1]
+    for _, indices in groupby(range(len(sizes)), lambda index: starts[index] // MAX_BATCH_BYTES):
+        files, errors = _read_files(storage, documents, [references[index] for index in indices])
+        yield from zip(files, errors, strict=True)
 
 
 def _read_files(

@@ -60,8 +60,12 @@ class DocumentInput:
         part = rows["_part"][0].as_py()
         path = self.documents.path(part)
         if rows["_is_reordered"][0].as_py():
-            return _read_part(storage, path, self.documents.parts[part].version).take(rows["_row"])
-        return storage.read_rows(path, rows["_row"].to_pylist())
+            whole = _read_part(storage, path, self.documents.parts[part].version)
+            stored = whole.take(rows["_row"])
+        else:
+            stored = storage.read_rows(path, rows["_row"].to_pylist())
+        # A row that crashes its worker gets an error, and its image must not be decoded again.
+        return stored.set_column(stored.column_names.index("error"), "error", rows["error"])
 
 
 @lru_cache(maxsize=1)

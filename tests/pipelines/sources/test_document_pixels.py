@@ -254,6 +254,16 @@ def test_the_tokenizer_reads_each_file_once_and_in_order():
     assert len(offsets) == rows["error"].null_count < len(rows) == 12
     assert pa.concat_tables(batches)["doc_id"] == rows["doc_id"]
 
+    # Large files are read one after another, and that of a crashed row is not read at all.
+    errors = [{"stage": "worker", "type": "crashed", "message": ""}, *rows["error"].to_pylist()[1:]]
+    rows = rows.set_column(1, "error", pa.array(errors, rows["error"].type))
+    with (
+        patch.object(document_pixels, "read_ranges", wraps=document_pixels.read_ranges) as read,
+        patch.object(document_pixels, "MAX_BATCH_BYTES", 1),
+    ):
+        assert documents.load(storage, rows)[1:] == pa.concat_tables(batches)[1:]
+    assert [len(call.args[1]) for call in read.call_args_list] == [1] * (len(offsets) - 1)
+
 
 def test_storing_the_pixels_later_encodes_nothing_again():
     recipe = write_source("zip")
