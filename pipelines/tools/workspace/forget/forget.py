@@ -11,6 +11,7 @@ module. Only ``--verify`` reads all bytes of the workspace (see `proof`), and `t
 that search to show that the steps are complete.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -412,7 +413,10 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
     for folder in index.outdated_indexes(storage, places.files):
         if f"{folder}/_index.json" not in places.others:
             yield f"  {folder:<30} their vectors"
-    for path, kind in places.others.items():
+    # An index of duplicates has a file for each part, so only its folder is named.
+    in_index = re.compile(f"(?<=/{INDEX_FOLDER})/.*")
+    others = {in_index.sub("", path): kind for path, kind in places.others.items()}
+    for path, kind in others.items():
         yield f"  {path:<30} {kind}"
 
 
