@@ -113,11 +113,6 @@ class ImageDocuments(LevelDocuments):
         )
 
     @property
-    def needs_pixels(self) -> bool:
-        """Whether documents must store their images, even if these are plain files."""
-        return self.store_pixels or self.operator.changes_pixels
-
-    @property
     def has_other_text(self) -> bool:
         """Whether the text can come from another column than the caption."""
         return set(self.operator.text_columns) != {"text"}

@@ -17,6 +17,7 @@ from nextscale.pipelines.engine.job import reusable_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources import document_pixels
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
@@ -116,7 +117,7 @@ def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -
         return replace(phase, metadata=metadata)
     assert isinstance(phase.input, KeptInput)
     phase = replace(phase, input=ScoredFilesInput(phase.input, scores))
-    if recipe.documents.needs_pixels:
+    if recipe.documents.store_pixels or recipe.documents.operator.changes_pixels:
         return replace(phase, metadata=metadata)
 
     # An earlier version's JPEGs stay until `workspace compact` has compared them with the sources.
@@ -126,7 +127,7 @@ def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -
     return with_references(recipe, phase)
 
 
-def with_references(recipe: ImageRecipe, phase: Phase) -> Phase:
+def with_references(recipe: Recipe, phase: Phase) -> Phase:
     """Return a phase of scored images whose documents refer to the files where they can."""
     assert isinstance(phase.input, ScoredFilesInput)
     roots = {source.name: source.storage.root for source in recipe.sources}

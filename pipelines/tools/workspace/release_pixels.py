@@ -17,11 +17,10 @@ from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import Table, load_stored
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.document_pixels import ROOTS, with_pixels
-from nextscale.pipelines.stages.build_documents.images import with_references
+from nextscale.pipelines.stages.build_documents.images import ScoredFilesInput, with_references
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +34,7 @@ def release_pixels(recipe: Recipe) -> bool:
         Whether they were marked. If a source no longer gives a stored JPEG, a warning names it.
     """
     storage = recipe.storage
-    if not isinstance(recipe, ImageRecipe) or recipe.documents.needs_pixels or not recipe.scores:
+    if not recipe.modality.is_image:
         return False
     tables: dict[str, Table] = {}
 
@@ -44,10 +43,10 @@ def release_pixels(recipe: Recipe) -> bool:
         return load_stored(storage, table)
 
     documents = curate(recipe, load)
-    if ROOTS in documents.metadata:
-        return False
     phase = tables[documents.table]
     assert isinstance(phase, Phase)
+    if ROOTS in phase.metadata or not isinstance(phase.input, ScoredFilesInput):
+        return False
     phase = with_references(recipe, phase)
 
     logger.info(f"  comparing the JPEGs of {documents.table} with their sources, to drop them")

@@ -160,9 +160,9 @@ class TestReaders:
         # A dry run lists the export, but does not change it.
         forget = ["forget", "photos.yaml", "--where", "key = '03.jpg'"]
         assert main([*forget, "--dry-run"]) == 0
-        last_line = capsys.readouterr().out.splitlines()[-1]
-        assert last_line.split()[0] == f"exports/{folder.name}"
-        assert last_line.endswith("0 files, and their rows in 1 shared files")
+        lines = capsys.readouterr().out.splitlines()
+        [line] = [line for line in lines if line.split()[0] == f"exports/{folder.name}"]
+        assert line.endswith("0 files, and their rows in 1 shared files")
         assert "A cup, number 3." in captions(folder)
 
         # The real run removes only the forgotten image.
