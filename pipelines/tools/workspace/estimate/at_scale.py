@@ -11,11 +11,13 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.schema import SOURCE_FILE
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.pack.write_shards import estimate_requests
 from nextscale.pipelines.tools.workspace.estimate.sample import Floats
 
@@ -90,7 +92,11 @@ def unit_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
 
 def media_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
     """Estimate the object store requests with which workers read media."""
-    if not phase.input.is_remote or not {"bytes", "file"} & phase.read_columns:
+    reads_media = bool({"bytes", "file"} & phase.read_columns)
+    # If documents refer to their files, the tokenizer reads them instead.
+    reads_media = reads_media and SOURCE_FILE not in phase.input.columns
+    reads_media = reads_media or isinstance(phase.input, DocumentInput)
+    if not phase.input.is_remote or not reads_media:
         return np.zeros_like(rows)
     # Remote media take one request per row (at most, for tables), or one per batch if they are in
     # tars. Downloaded and generated images (`media_phase`) are always in tars.
