@@ -136,7 +136,8 @@ def test_reading_images_in_order_reads_each_row_group_once(
     assert len(list(images)) == len(NUMBERS)
     # The parts with images have 1, 4 and 1 row groups.
     assert len(row_group_reads) == 6
-    assert all(columns == ["segments.list.element.image"] for _, columns in row_group_reads)
+    names = {column.rpartition(".")[2] for _, columns in row_group_reads for column in columns}
+    assert names == {"image", "height", "width", "source_file"}
 
 
 def test_random_batches_reuse_each_row_group_for_many_images(

@@ -454,11 +454,11 @@ def test_each_network_of_the_starter_sees_an_image_once(photos, counts, monkeypa
         nextscale.run(recipe, until="curate")
     reasons = nextscale.connect(recipe).sql("SELECT reason FROM results ORDER BY key").fetchall()
     assert reasons == [(None,), ("blurred",), ("small",)]
-    # Only the kept image 1 reaches the networks, and only this image is read a second time.
+    # Only the kept image 1 reaches the networks, and its document does not read it again.
     assert passes == {ImageFeatures: 1, Aesthetics: 1}
     assert read_edges.call_count == 1
     # `counts` has the reads and the decodes of each image.
-    assert counts == ({1: 2, 2: 1, 3: 1}, {1: 2, 2: 1, 3: 1})
+    assert counts == ({1: 1, 2: 1, 3: 1}, {1: 1, 2: 1, 3: 1})
 
 
 def test_stricter_rules_and_other_datasets_lose_no_scores(curate_here):

@@ -263,7 +263,7 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
         data_paths = (
             p for p in paths if p.endswith((*PARQUET_SUFFIXES, ".tar")) and "/current." not in p
         )
-        return {path for path in data_paths if "index" not in path}
+        return {path for path in data_paths if "index" not in path and "/_state/" not in path}
 
     # Only the files that contain the sample are read in full and rewritten.
     after = {path: (size, version) for path, size, version in storage.find()}
