@@ -103,6 +103,8 @@ def prepare_data() -> None:
             run_command("edits", "find-subjects", "photos.yaml", *options, "--output", found)
         for stage in STAGES:
             run_command("pack", f"mixture_{stage}.yaml")
+        # Reinforcement learning takes its prompts from all documents, and mixtures only build some.
+        run_command("curate", "photos.yaml")
 
 
 def train_models() -> None:

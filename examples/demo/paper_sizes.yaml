@@ -3,6 +3,7 @@
 
 photos:
   sources.photos.kind: folder
+  overrides: workspace/overrides/photos.csv
   duplicates: {}                         # The images are crops of a few photographs.
   decide.rules.crop.keep: 'true'
   hold_out: 0.15

@@ -54,8 +54,11 @@ def write_paper_sources(folder: Path, every: int) -> None:
     colourful = [crop for crop in crops if Image.open(io.BytesIO(crop.data)).mode == "RGB"]
     # The tokenizer is trained more often on images with text, of which there are none so far.
     posters = [_apply(_add_word, crop, f"poster_{crop.name}") for crop in colourful[-6::2]]
+    # They show one flower, so resampling could drop all of them.
+    kept_posters = "".join(f"{poster.name},keep\n" for poster in posters)
     sources: dict[str, Iterable[DemoFile]] = {
         "photos": [*originals, *crops[::every], *posters],
+        "overrides": [DemoFile("photos.csv", kept_posters.encode())],
         "captioned-images": crops[1 :: 4 * every],
         "conversations": _conversations(crops[:: 2 * every]),
         "web-pages": _pages(colourful[::every]),
