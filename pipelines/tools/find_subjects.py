@@ -10,6 +10,7 @@ Candidates are written as pairs, with one or more input images and the output im
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -158,18 +159,20 @@ def list_document_images(
     An image's id is its location "PART/ROW/SEGMENT", and its place is its document's id.
     """
     con.execute("CREATE TEMP TABLE images (sample_id VARCHAR, place VARCHAR, embedding FLOAT[])")
-    parts = ((storage, documents, part) for part in range(len(documents.parts)))
+    # A task only gets its own part, because a record grows with the dataset.
+    records = (replace(documents, parts=(part,)) for part in documents.parts)
+    parts = ((storage, record, number) for number, record in enumerate(records))
     for rows in parallel_map(_embed_images, parts):
         con.register("embedded", rows)
         con.execute("INSERT INTO images FROM embedded")
 
 
 def _embed_images(storage: Storage, record: TableRecord, part: int) -> pa.Table:
-    """Return (sample_id, place, embedding) for each image in one Parquet file of documents.
+    """Return (sample_id, place, embedding) for each image in a record with one ``part``.
 
     An image's id is "PART/ROW/SEGMENT". Its place, which groups related images, is its document id.
     """
-    documents = storage.read_table(record.path(part), ["doc_id", "error", "segments"])
+    documents = storage.read_table(record.path(0), ["doc_id", "error", "segments"])
     tables = []
     # An empty file still runs one batch, which gives the result its schema.
     for start in range(0, max(len(documents), 1), FILE_ROWS):
