@@ -84,7 +84,8 @@ def measure_crop(
     old_height: int, old_width: int, height: int, width: int
 ) -> tuple[int, int, float]:
     """Return the height and width that `crop_to_aspect` keeps, and the lost fraction."""
-    crop_height, crop_width = old_height, old_width
+    crop_height = old_height
+    crop_width = old_width
     if old_width * height >= old_height * width:
         crop_width = min(old_width, max(1, round(old_height * width / height)))
     else:

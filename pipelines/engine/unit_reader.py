@@ -95,8 +95,8 @@ class UnitReader:
         # The content digest covers the media, while the input digest only covers the row and its
         # file's size and date. `OLD` is the index of the row's stored result, or null.
         new_digests = content_digests(loaded, self.job.read_columns(loaded))
-        loaded = _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST])
-        loaded = _set_column(loaded, CONTENT_DIGEST, new_digests)
+        loaded = set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST])
+        loaded = set_column(loaded, CONTENT_DIGEST, new_digests)
         if rows[OLD].null_count == len(rows) and not self.job.phase.reads_previous:
             return [], loaded  # New rows do not need the whole part.
 
@@ -110,7 +110,7 @@ class UnitReader:
 
         # These files are newer but have the same content, so only their input digest changes.
         unchanged = rows.select([OLD, INPUT_DIGEST]).filter(is_unchanged)
-        reused = _set_column(previous.take(unchanged[OLD]), INPUT_DIGEST, unchanged[INPUT_DIGEST])
+        reused = set_column(previous.take(unchanged[OLD]), INPUT_DIGEST, unchanged[INPUT_DIGEST])
         return [reused], loaded.filter(pc.invert(is_unchanged))
 
     def _load(self, unit: Unit, unit_rows: pa.Table) -> Iterator[tuple[pa.Table, pa.Table]]:
@@ -193,12 +193,12 @@ class UnitReader:
         # Only inputs that have an error column, or that list files, handle errors in `load`.
         is_file_list = phase.key not in columns
         if "error" in columns or is_file_list:
-            row = _set_column(row, "error", pa.array([error], ERROR_TYPE))
+            row = set_column(row, "error", pa.array([error], ERROR_TYPE))
         loaded = phase.input.load(self.job.storage, row)
-        return row, _set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
+        return row, set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
 
 
-def _set_column(table: pa.Table, name: str, values: pa.Array) -> pa.Table:
+def set_column(table: pa.Table, name: str, values: pa.Array) -> pa.Table:
     """Return the table with the column replaced, or appended if it does not exist."""
     if name in table.column_names:
         return table.set_column(table.column_names.index(name), name, values)

@@ -21,7 +21,7 @@ from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, SOURCE_FILE, SOURCE_FI
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.level_image import LevelImage
-from nextscale.pipelines.engine.unit_reader import MAX_BATCH_BYTES
+from nextscale.pipelines.engine.unit_reader import MAX_BATCH_BYTES, set_column
 from nextscale.pipelines.sources.compressed import SourceStorage, compression_of
 from nextscale.pipelines.sources.dropped_orientation import (
     orientation_in_metadata,
@@ -109,7 +109,7 @@ def with_pixels(storage: Storage, documents: TableRecord, rows: pa.Table) -> pa.
         documents: The record of the rows' table.
         rows: Rows with the columns ``segments`` and ``error``.
     """
-    rows = _set_column(rows, "segments", rows["segments"].cast(_SEGMENTS))
+    rows = set_column(rows, "segments", rows["segments"].cast(_SEGMENTS))
     references = pc.struct_field(pc.list_flatten(rows["segments"]), SOURCE_FILE)
     if references.null_count == len(references):
         return rows
@@ -128,8 +128,8 @@ def with_pixels(storage: Storage, documents: TableRecord, rows: pa.Table) -> pa.
         if error:
             errors[number] = error
             all_segments[number] = None
-    rows = _set_column(rows, "segments", pa.array(all_segments, _SEGMENTS))
-    return _set_column(rows, "error", pa.array(errors, ERROR_TYPE))
+    rows = set_column(rows, "segments", pa.array(all_segments, _SEGMENTS))
+    return set_column(rows, "error", pa.array(errors, ERROR_TYPE))
 
 
 def require_pixels(storage: Storage, documents: TableRecord, rows: pa.Table) -> pa.Table:
@@ -215,7 +215,3 @@ def _replace_reference(segment: dict[str, Any], data: bytes) -> dict[str, str] |
     except DecodeError as error:
         return failure("load", error.type, f"{reference['uri']}: {error}")
     return None
-
-
-def _set_column(rows: pa.Table, name: str, values: pa.Array | pa.ChunkedArray) -> pa.Table:
-    return rows.set_column(rows.column_names.index(name), name, values)

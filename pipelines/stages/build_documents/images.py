@@ -16,6 +16,7 @@ from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.job import reusable_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.unit_reader import set_column
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources import document_pixels
@@ -169,10 +170,11 @@ class ScoredFilesInput:
         scores = {
             name: self.scores.read(storage, dataset_part, name, ids) for name in self.scores.names
         }
+        rows = rows.append_column(_SCORED_HASH, scores["sha256"])
         if not self.refers:
-            return rows.append_column(_SCORED_HASH, scores["sha256"])
+            return rows
         files = document_pixels.describe_files(dataset_part.source, rows, scores)
-        return rows.append_column(_SCORED_HASH, scores["sha256"]).append_column(SOURCE_FILE, files)
+        return rows.append_column(SOURCE_FILE, files)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Append ``bytes``, which is null for the rows that have a `SOURCE_FILE`."""
@@ -197,5 +199,4 @@ class ScoredFilesInput:
             data = loaded["bytes"][number].as_py()
             if data and row[_SCORED_HASH] not in (None, hashlib.sha256(data).hexdigest()):
                 errors[number] = document_pixels.explain_other_file(root, row)
-        column = loaded.column_names.index("error")
-        return loaded.set_column(column, "error", pa.array(errors, ERROR_TYPE))
+        return set_column(loaded, "error", pa.array(errors, ERROR_TYPE))

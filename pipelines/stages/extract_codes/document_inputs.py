@@ -14,6 +14,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
+from nextscale.pipelines.engine.unit_reader import set_column
 from nextscale.pipelines.sources.document_pixels import ROOTS, order_by_source, with_pixels
 from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, KNOWN_IMAGES
 
@@ -65,7 +66,7 @@ class DocumentInput:
         else:
             stored = storage.read_rows(path, rows["_row"].to_pylist())
         # A row that crashes its worker gets an error, and its image must not be decoded again.
-        return stored.set_column(stored.column_names.index("error"), "error", rows["error"])
+        return set_column(stored, "error", rows["error"])
 
 
 @lru_cache(maxsize=1)
