@@ -174,7 +174,7 @@ class Bars(NamedTuple):
         if not geometry:
             return cls()
         width, height, left, top = [int(number) for number in re.split("[x+]", geometry)]
-        full_height, full_width = size or (height + 2 * top, width + 2 * left)
+        full_height, full_width = size or size_with_bars(height, width, geometry)
         bottom = full_height - top - height
         right = full_width - left - width
         return cls(top / full_height, bottom / full_height, left / full_width, right / full_width)

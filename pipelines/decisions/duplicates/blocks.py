@@ -209,7 +209,7 @@ def read_members(job: Job, block: int) -> pa.Table:
 def _add_thumbnails(job: Job, block: Block, rows: pa.Table, column: str) -> pa.Table:
     """Add the thumbnails to some rows of a block."""
     condition = block.id_range
-    if job.is_partial:  # DuckDB only skips the pages of the other rows if the ids are literals.
+    if job.is_partial:  # With the ids, DuckDB skips the pages of the other rows.
         ids = rows["sample_id"].to_pylist() or [""]
         condition += f" AND sample_id IN ({', '.join(map(literal, ids))})"
     file = scan_files(job.storage, [job.parts[block.part].thumbnails])
