@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from nextscale.infra.wording import count_of
+
 logger = logging.getLogger(__name__)
 
 MAX_SILENCE_S = 20.0
@@ -70,7 +72,7 @@ class Progress:
         elapsed = time.monotonic() - self.started_s
         rate = self.done / max(elapsed, 1e-9)
         logger.info(
-            f"  {self.label:<28} {self.done:,} {self.unit} in {clock(elapsed)}"
+            f"  {self.label:<28} {count_of(self.done, self.unit)} in {clock(elapsed)}"
             f"  ({per_second(rate)} {self.unit}/s){'  ' + note if note else ''}"
         )
 

@@ -8,6 +8,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, load_record
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import split_part
@@ -117,7 +118,8 @@ def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> st
     job = make_job(storage, table)
     outdated_parts = [part for part in range(table.num_parts) if job.current(part) is None]
     if "num_files" in table.metadata:  # A source's rows are unknown until its files are read.
-        files = f"{table.metadata['num_files']:,} files (before: {record.metadata['num_files']:,})"
+        files = count_of(table.metadata["num_files"], "files")
+        files += f" (before: {record.metadata['num_files']:,})"
         return f"{files}, {len(outdated_parts)} of {table.num_parts} parts have changed"
     # `split_part` separates the rows to compute (`rows`) from the rows that can be reused.
     num_rows = sum(len(split_part(job, part).rows) for part in outdated_parts)

@@ -33,6 +33,7 @@ from nextscale.infra.tables.records import (
     run_of,
     save_record,
 )
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import latest_line
@@ -100,7 +101,7 @@ def _reuse_stored(storage: Storage, table: Table, retry: Retry | None) -> TableR
     if old is None or not is_up_to_date(table, old, retry):
         return None
     unit = "packs" if Tables.PACKS.includes(table.table) else "rows"
-    logger.info(f"  {table.table:<28} up to date ({old.num_rows:,} {unit})")
+    logger.info(f"  {table.table:<28} up to date ({count_of(old.num_rows, unit)})")
     record = table.reuse(storage, old)
     # Make this version the current one again, in case a recipe with other settings has replaced it.
     save_record(storage, record)

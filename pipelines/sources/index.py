@@ -26,6 +26,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
@@ -494,8 +495,8 @@ def _write_listings(
     num_gone = num_previous_files - sum(len(entries) for entries in parts)
     if num_gone > 0:
         logger.warning(
-            f"  {phase.table:<28} {num_gone:,} files fewer than before: their samples are removed. "
-            "If a disk is missing, mount it and run the command again"
+            f"  {phase.table:<28} {count_of(num_gone, 'files')} fewer than before, whose samples "
+            "are removed. If a disk is missing, mount it and run the command again"
         )
 
     # After a change of settings, all lists are rewritten, because their columns may differ.
@@ -541,8 +542,9 @@ def list_source(source: Source) -> list[SourceEntry]:
     if not entries:
         content = source.media if source.kind == "folder" else source.kind
         raise ConfigError(
-            f"{message_prefix} does not contain any {content} files ({len(files)} other files"
-            f"{describe_files(files)}): {find_fix(source.modality, files)}"
+            f"{message_prefix} does not contain any {content} files "
+            f"({count_of(len(files), 'other files')}{describe_files(files)}): "
+            f"{find_fix(source.modality, files)}"
         )
     _warn_about_ignored_files(source, files, entries)
     return sorted(entries)
@@ -568,7 +570,8 @@ def _warn_about_ignored_files(
     if not ignored:
         return
 
-    note = f"  {source.storage.root}: {len(ignored):,} files are ignored{describe_files(ignored)}"
+    amount = "1 file is" if len(ignored) == 1 else f"{len(ignored):,} files are"
+    note = f"  {source.storage.root}: {amount} ignored{describe_files(ignored)}"
     total_bytes = sum(file.size_bytes for file in files)
     fraction = sum(file.size_bytes for file in ignored) / max(total_bytes, 1)
     if fraction > 0.5:

@@ -233,9 +233,12 @@ def funnel_lines(steps: Sequence[tuple[str, int]]) -> list[str]:
     _, num_seen = steps[0]
     rows = []
     for step, count in steps:
+        if step == "selected" and ("kept", count) in steps:
+            continue  # The two steps only differ after later losses.
         percentage = "" if step.startswith(NOT_SAMPLES) else f"{count / max(num_seen, 1):.1%}"
         # The line's place below "selected" shows that a loss is a later one.
         name = re.sub(r"^(failed|rejected) later ", r"\1 ", step)
+        name = "selected by the rules" if step == "selected" else name
         rows.append((name, f"{count:,}", percentage))
     return text_table(("step", "count", "of seen"), rows)
 

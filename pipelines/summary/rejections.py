@@ -294,23 +294,28 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
     before = load_existing(recipe.storage, table).metadata.get("topic_rows")
     lost = lost_later(subset.storage, recipe.dataset)
     with databases.borrow(subset.storage) as con:
-        [(num_passed, num_dropped, new_topic, new_share)] = con.execute(f"""
-            SELECT sum(passed), sum(dropped), first(topic ORDER BY uses DESC, passed DESC, topic),
+        [(num_passed, num_dropped, num_lost, new_topic, new_share)] = con.execute(f"""
+            SELECT sum(passed), sum(dropped), sum(lost),
+                first(topic ORDER BY uses DESC, passed DESC, topic),
                 max(uses) / nullif(sum(uses), 0)
             FROM (
                 SELECT topic, count(*) AS passed, count_if(repeats = 0) AS dropped,
-                    sum(if(sample_id IN (SELECT sample_id FROM ({lost})), 0, repeats)) AS uses
-                FROM {scan(subset.storage, load_existing(subset.storage, table))}
+                    count_if(is_lost) AS lost, sum(if(is_lost, 0, repeats)) AS uses
+                FROM (
+                    SELECT *, sample_id IN (SELECT sample_id FROM ({lost})) AS is_lost
+                    FROM {scan(subset.storage, load_existing(subset.storage, table))}
+                )
                 WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:'))
                 GROUP BY topic
             )
         """).fetchall()
     if before and new_share is not None:
         topic = max(before, key=before.get)
+        after = "after this and the losses of later stages" if num_lost else "after"
         yield (
             f"resampling drops {num_dropped / num_passed:.1%} of the samples that pass the rules. "
             f"The largest topic has {before[topic] / sum(before.values()):.1%} before ({topic}), "
-            f"and {new_share:.1%} after ({new_topic}){_estimated(subset)}"
+            f"and {new_share:.1%} {after} ({new_topic}){_estimated(subset)}"
         )
     num_waived = load_existing(recipe.storage, table).metadata.get(NUM_WAIVED)
     if num_waived:

@@ -117,7 +117,8 @@ class Manifest:
                 batch_blocks = [blocks[index][0] for index in batch]
                 tasks.append((self, epoch, path, batch_blocks, num_ranges))
 
-        progress = Progress("manifest", len(tasks), "files")
+        table = "/".join(self.folder.split("/")[:2])
+        progress = Progress(f"{table}, shuffling", len(tasks), "tasks")
         for error_message in parallel_map(_write_slices, tasks):
             if error_message:
                 raise ConfigError(error_message)

@@ -26,6 +26,7 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, canonical
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
@@ -254,8 +255,8 @@ def _check_overwrite(export: Storage, marker: dict[str, Any], edited: Sequence[s
         )
     if edited:
         raise ConfirmationError(
-            f"this would replace {len(edited):,} files of {export.root} that were changed after "
-            f"they were exported, such as {edited[0]}"
+            f"this would replace {count_of(len(edited), 'files')} of {export.root} with changes "
+            f"since the export, such as {edited[0]}"
         )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.mixing.components import MixResult
 from nextscale.pipelines.mixing.removals import format_removals
 from nextscale.pipelines.summary.mix import mix_warnings
@@ -14,7 +15,10 @@ def result_lines(result: MixResult) -> Iterator[str]:
     metadata = result.packs.metadata
     yield from _format_fractions(metadata["components"])
     yield from format_removals(result.table.components, result.removals)
-    yield f"{metadata['dropped_captions']:,} prompts dropped, {metadata['cut']:,} documents cut"
+    unconditional = count_of(metadata["dropped_captions"], "documents")
+    yield f"{unconditional} packed without a prompt, for classifier-free guidance"
+    if metadata["cut"]:
+        yield f"{count_of(metadata['cut'], 'documents')} cut to fit into the packs"
     for record in filter(None, (result.packs, result.validation)):
         yield f"{record.num_rows:,} packs in {result.workspace}/{record.table}"
     yield from mix_warnings(Storage(result.workspace), result.packs.table)

@@ -116,7 +116,7 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
             estimates = [estimate(count) for count in counts]
             topic_rows.append((topic, *estimates))
         yield from text_table(
-            ("topic", "passed the rules", "selected", "kept", "repeats"), topic_rows
+            ("topic", "passed the rules", "after resampling", "kept", "repeats"), topic_rows
         )
 
 

@@ -21,6 +21,7 @@ from nextscale.infra.tables.versions import (
     unused_media,
     unused_summaries,
 )
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
@@ -114,7 +115,8 @@ def _collect(
         size_bytes = sum(file.size_bytes for file in files)
         total_bytes += size_bytes
         if files:
-            yield f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB"
+            amount = count_of(len(files), "files")
+            yield f"{table:<30} {amount:>13}  {size_bytes / MEGABYTE:>12,.1f} MB"
         if not is_dry_run:
             remove_files(storage, table, files)
     if not is_dry_run:

@@ -29,6 +29,7 @@ from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER
 from nextscale.pipelines.engine.id_search import Rows
 from nextscale.pipelines.engine.session import lazy_session
@@ -393,19 +394,19 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
             current = set(record.paths()) if record else set()
             affected = places.rows[table]
             counts["rows"] = sum(len(rows) for path, rows in affected.items() if path in current)
-            counts["other files, such as earlier versions"] = len(affected.keys() - current)
-        amounts = [f"{count:,} {noun}" for noun, count in counts.items() if count]
+            counts["earlier or temporary files"] = len(affected.keys() - current)
+        amounts = [count_of(count, noun) for noun, count in counts.items() if count]
         if amounts:
             yield f"  {table:<30} {', '.join(amounts)}"
 
     yield from describe_trained_runs(storage, removal.documents)
     num_answers = sum(len(rows) for rows in places.answers.rows.values())
     if num_answers:
-        yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
+        yield f"  {ANSWERS:<30} {count_of(num_answers, 'stored answers')}"
     if needs_upgrade(storage):  # Only a dry run does not upgrade the workspace.
         yield f"  {ANSWERS:<30} any answers that the workspace stores in an earlier format"
     if places.downloads:
-        yield f"  {'media':<30} downloaded images in {len(places.downloads):,} files"
+        yield f"  {'media':<30} downloaded images in {count_of(len(places.downloads), 'files')}"
     for purge in places.exports:
         name = purge.export.root.removeprefix(f"{storage.root}/")
         yield f"  {name:<30} {purge.describe()}"

@@ -19,6 +19,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.errors import StorageError
 from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import TEMPORARY, Storage
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.tools.export.file_names import NAMES, load_id_paths
@@ -50,7 +51,8 @@ class ExportPurge:
     lists: list[str]  # The lists of shards, and the table of names, if they contain the samples.
 
     def describe(self) -> str:
-        return f"{len(self.deleted):,} files, and their rows in {len(self.filtered):,} shared files"
+        shared = count_of(len(self.filtered), "shared files")
+        return f"{count_of(len(self.deleted), 'files')}, and their rows in {shared}"
 
 
 def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[ExportPurge]:

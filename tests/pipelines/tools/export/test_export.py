@@ -162,7 +162,7 @@ class TestReaders:
         assert main([*forget, "--dry-run"]) == 0
         lines = capsys.readouterr().out.splitlines()
         [line] = [line for line in lines if line.split()[0] == f"exports/{folder.name}"]
-        assert line.endswith("0 files, and their rows in 1 shared files")
+        assert line.endswith("0 files, and their rows in 1 shared file")
         assert "A cup, number 3." in captions(folder)
 
         # The real run removes only the forgotten image.

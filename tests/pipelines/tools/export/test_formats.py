@@ -496,7 +496,7 @@ def test_edited_files_are_only_replaced_after_confirmation(images, curate):
     # A fifth image changes the shard, so the export would overwrite the correction.
     save("new.jpg")
     grown = curate("a", {"kind": "folder"}, documents={"level": 64, "allow_no_text": True})
-    with pytest.raises(ConfirmationError, match=f"1 files .* such as train/{caption_file.name}"):
+    with pytest.raises(ConfirmationError, match=f"1 file of .* such as train/{caption_file.name}"):
         export_dataset(grown, "folder", output="out")
     assert export_dataset(grown, "folder", output="out", yes=True).num_examples == 5
 
