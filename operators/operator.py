@@ -16,7 +16,7 @@ built-in operators follow these rules:
 """
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, runtime_checkable
@@ -29,6 +29,7 @@ from nextscale.infra.loaded_code import source_of
 from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
 from nextscale.infra.schema import column, digest
+from nextscale.operators.trial import try_step
 
 if TYPE_CHECKING:
     default = property
@@ -431,15 +432,38 @@ def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = No
         inputs: The results of the operator's ``preprocess``. If given, only its later steps run.
 
     Raises:
-        PluginError: A custom operator failed, or returned a table that contradicts its declaration.
-            Exceptions from built-in operators are our bugs, and propagate unchanged.
+        PluginError: A custom operator failed, or returned a table that contradicts its declaration,
+            or its network has failed the `trial`. Exceptions from built-in operators are our bugs,
+            and propagate unchanged.
     """
 
-    if inputs is None:
-        return _call_checked(operator, batch, operator)
-    return _call_checked(
-        operator, batch, lambda rows: operator.postprocess(rows, operator.infer(rows, inputs))
-    )
+    def compute(rows: pa.Table, values: Iterable[Any] | None) -> pa.Table:
+        def call(visible: pa.Table) -> pa.Table:
+            if values is None:
+                return operator(visible)
+            return operator.postprocess(visible, operator.infer(visible, values))
+
+        return _call_checked(operator, rows, call)
+
+    def list_results(rows: pa.Table, values: Iterable[Any] | None) -> Sequence[Any]:
+        results: list[Any] = compute(rows, values).select(operator.writes.names).to_pylist()
+        return results
+
+    if _gets_trial(operator):
+        inputs = None if inputs is None else list(inputs)
+        try_step(name_of(operator), _name_step(operator, "apply"), batch, inputs, list_results)
+    return compute(batch, inputs)
+
+
+def _gets_trial(operator: Operator) -> bool:
+    """Return whether an operator runs a user's network. Other code may have side effects."""
+    if not is_custom(operator) or operator.asks_model or operator.sends_requests:
+        return False
+    return operator.is_divided or bool(operator.needs_device)
+
+
+def _name_step(operator: Operator, method: str) -> Hashable:
+    return type(operator), repr(operator), method
 
 
 def postprocess(operator: Operator, batch: pa.Table, outputs: Sequence[Any]) -> pa.Table:
@@ -485,12 +509,24 @@ def _suggest_fix(error: Exception, batch: pa.Table) -> str:
 
 def preprocess(operator: Operator, batch: pa.Table) -> list[Any]:
     """Return the network's input for each row. Raises PluginError if a custom operator fails."""
-    return _compute_each_row(operator, batch, operator.preprocess)
+
+    def compute(rows: pa.Table, _: None = None) -> list[Any]:
+        return _compute_each_row(operator, rows, operator.preprocess)
+
+    if _gets_trial(operator):
+        try_step(name_of(operator), _name_step(operator, "preprocess"), batch, None, compute)
+    return compute(batch)
 
 
 def infer(operator: Operator, batch: pa.Table, inputs: Sequence[Any]) -> list[Any]:
     """Return each row's output for `postprocess`. Raises PluginError as `preprocess` does."""
-    return _compute_each_row(operator, batch, lambda rows: operator.infer(rows, inputs))
+
+    def compute(rows: pa.Table, values: Sequence[Any]) -> list[Any]:
+        return _compute_each_row(operator, rows, lambda visible: operator.infer(visible, values))
+
+    if _gets_trial(operator):
+        try_step(name_of(operator), _name_step(operator, "infer"), batch, inputs, compute)
+    return compute(batch, inputs)
 
 
 def _compute_each_row(

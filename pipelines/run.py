@@ -51,6 +51,7 @@ from nextscale.pipelines.stages.context import STEPS, Run, SourcesChangedError, 
 from nextscale.pipelines.stages.extract_codes.token_tables import (
     note_demonstration_codes,
 )
+from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.train.train import train_packs
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
@@ -100,12 +101,13 @@ def run(
             session, it is used and left open. Otherwise, a session starts on this machine when
             there is enough work.
         num_cpus: The number of CPUs for a session on this machine. Default: all.
-        yes: Whether expensive results may be computed or paid for again.
+        yes: Whether expensive results may be computed or paid for again, and whether a large part
+            of the dataset may be lost.
         name: The recipe's name in the SQL view ``runs``. Default: the name of the dataset.
 
     Raises:
         ConfigError: If the recipe or its sources have a mistake. This is checked before any work.
-        ConfirmationError: If the run needs ``yes``. This is checked before any expensive work.
+        ConfirmationError: If the run needs ``yes``. Nothing has been paid for again or lost then.
         NextscaleError: If a store or a custom operator fails. It is also the base class of the
             other two errors.
     """
@@ -222,7 +224,8 @@ def _update_tables(
         if stage != current_stage:
             logger.info(stage)  # This is the heading of the progress lines that follow.
             current_stage = stage
-        if not yes:
+        if not yes and isinstance(table, Phase | PackTable):
+            table = replace(table, needs_confirmation=True)
             protect_paid_results(start.recipe, table)
         tables[table.table] = materialize(storage, table)
         return tables[table.table]

@@ -340,3 +340,18 @@ def s3(s3_server: str) -> str:
     bucket = f"test-{time.time_ns():x}"
     client.mkdir(bucket)
     return f"s3://{bucket}"
+
+
+@pytest.fixture
+def write_module(tmp_path, monkeypatch):
+    """Return a function that writes code to a module with a new name, and returns that name."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    name = f"lab_{abs(hash(tmp_path))}"
+
+    def write(code):
+        Path(f"{name}.py").write_text(code)
+        return name
+
+    yield write
+    sys.modules.pop(name, None)

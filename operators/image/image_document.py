@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.draws import Purpose, uniform
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import CHOICES, CORRECTED, OPTIONAL_INPUTS, SOURCE_FILE, SOURCE_TEXTS
 from nextscale.infra.sequence.schedules import Size
@@ -18,7 +18,7 @@ from nextscale.operators.image.borders import size_with_bars
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
-from nextscale.operators.image.transform import Transform, chain_transforms
+from nextscale.operators.image.transform import FAILED, Transform, chain_transforms
 from nextscale.operators.metadata_fields import parse_metadata, text_at
 from nextscale.operators.operator import Code, Operator
 
@@ -134,6 +134,27 @@ class ImageText(Operator):
         build = with_export_check(self, type(self)._document)
         documents = compute_rows(errors, "documents", rows, lambda row: build(*row))
         return append_documents(batch, documents, errors)
+
+    def try_transforms(self, batch: pa.Table) -> None:
+        """Build the documents of some rows twice, to find mistakes in the user's transforms.
+
+        Raises PluginError if the results differ, or if a transform raises for most of the rows.
+        """
+        first, second = (self(batch).select(["segments", "error"]) for _ in range(2))
+        errors = first["error"].drop_null().to_pylist()
+        messages = [error["message"] for error in errors if error["type"] == FAILED]
+        num_tried = first["error"].null_count + len(messages)
+        if len(messages) > num_tried / 2:
+            raise PluginError(
+                f"transform {messages[0]}, for {len(messages)} of {num_tried} trial images: "
+                "correct it, or reject these images with a rule"
+            )
+        if not first["segments"].equals(second["segments"]):
+            names = " or ".join(transform.use for transform in self.transforms)
+            raise PluginError(
+                f"transform {names} gives two different results for one image: add `key` to its "
+                "`reads`, and derive the seed of its random numbers from that"
+            )
 
     def _document(self, row: Mapping[str, Any], data: pa.Scalar) -> list[dict[str, Any]]:
         """Return the segments for one row and its image file. A DecodeError fails the row.

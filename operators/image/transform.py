@@ -10,8 +10,12 @@ import numpy as np
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.loaded_code import source_of
+from nextscale.infra.networks.named_files import hash_named_files
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.schema import digest
+
+FAILED = "transform"
+"""The error type of a row for which a transform has raised an exception."""
 
 Change = Callable[[Pixels], Pixels]
 """Returns a changed copy of an image, with the same shape."""
@@ -29,7 +33,9 @@ class Transform:
     use: str  # The import path of the function, as `module:function`.
     # The columns of the sample or of its scores that the function gets as keyword arguments.
     reads: tuple[str, ...] = ()
-    options: dict[str, Any] = field(default_factory=dict)  # Further keyword arguments.
+    # Further keyword arguments. If one names a file or a folder, new content builds the documents
+    # again.
+    options: dict[str, Any] = field(default_factory=dict)
     # Increase it when the results change. Without it, any edit of the function's file builds the
     # documents again. Only the images that differ are then tokenized again.
     version: int | None = None
@@ -54,8 +60,9 @@ class Transform:
 
     @property
     def identity(self) -> str | None:
-        """The hash of the function's source file, unless `version` replaces it."""
-        return digest(source_of(self.function)) if self.version is None else None
+        """The hashes of the files in `options`, and of the source unless it has a `version`."""
+        source = [digest(source_of(self.function))] if self.version is None else []
+        return " ".join([*source, *hash_named_files(self.options)]) or None
 
     def apply(self, image: Pixels, row: Mapping[str, Any]) -> Pixels:
         """Return the changed image, given its row's values for `reads`.
@@ -72,7 +79,7 @@ class Transform:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001
-            raise DecodeError("transform", str(wrap_error(self.use, error))) from None
+            raise DecodeError(FAILED, str(wrap_error(self.use, error))) from None
 
         is_array = isinstance(result, np.ndarray)
         if not is_array or (result.shape, result.dtype) != (image.shape, image.dtype):

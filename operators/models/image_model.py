@@ -1,10 +1,13 @@
 """The base class of operators that score each image with one network."""
 
+import atexit
 import os
+import shutil
+import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
-from dataclasses import KW_ONLY, dataclass, field
-from functools import cached_property, partial
+from dataclasses import KW_ONLY, dataclass, field, fields
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -18,6 +21,7 @@ from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.networks.devices import check_device
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, hash_file
 from nextscale.infra.networks.memory import cache_models
+from nextscale.infra.networks.named_files import hash_named_files, walk_files
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
@@ -26,14 +30,17 @@ from nextscale.operators.operator import Operator, default
 if TYPE_CHECKING:
     from torch import Tensor
 
+# The exporters of PyTorch and Optimum append these to the name of an ONNX graph for its weights.
+DATA_SUFFIXES = (".data", "_data")
+
 
 @dataclass(frozen=True)
 class ImageModel(Operator, ABC):
     """Write a network's scores for each image. Define `columns`, `to_input` and `load`.
 
-    The network is loaded once in each process, on a GPU if there is one, while CPUs decode and
-    resize the images. Batches are padded to one size, so a score does not depend on other rows.
-    Failed rows get null. New weights recompute the scores.
+    Each process keeps the network, on a GPU if there is one, while CPUs decode and resize the
+    images. Batches are padded to one size, so a score does not depend on other rows. Failed rows
+    get null. New weights recompute the scores, and so do new files that a field names.
 
     Raises ConfigError if ``model`` is neither a file, a folder nor a hub id.
     """
@@ -74,7 +81,7 @@ class ImageModel(Operator, ABC):
 
     @abstractmethod
     def load(self, device: str) -> Any:
-        """Return the network in `path`. A PyTorch module is then moved to ``device``."""
+        """Return the network in `path`. PyTorch modules then get ``device`` and ``eval``."""
 
     def score(self, network: Any, inputs: "Tensor") -> "Tensor":
         """Return the scores [n, columns] or [n] for n stacked results of `to_input`."""
@@ -91,16 +98,25 @@ class ImageModel(Operator, ABC):
 
     @property
     def path(self) -> Path:
-        """The local file or folder of ``model``. A model of the hub is downloaded first."""
+        """The local file or folder of ``model``. A model of the hub is downloaded first.
+
+        A single file has no neighbours here, because `identity` would miss their changes.
+        """
+        if self._is_single_file:
+            return _link_alone(tuple(self._files))
         return self.checkpoint.download()
 
     @property
     def identity(self) -> str:
-        """The model's commit on the hub, or a hash of all its local files."""
+        """The model's commit on the hub or the hashes of its files, and those that fields name."""
         if self.checkpoint.commit:
-            return self.checkpoint.identity
-        hashes = {str(file.relative_to(self.path)): hash_file(file) for file in self._files}
-        return digest(repr(hashes))
+            identity = self.checkpoint.identity
+        else:
+            names = (os.path.relpath(file, self.model) for file in self._files)
+            identity = digest(repr(dict(zip(names, map(hash_file, self._files), strict=True))))
+        ignored = {"columns", *ImageModel.not_in_output, *self.not_in_output}
+        options = [getattr(self, item.name) for item in fields(self) if item.name not in ignored]
+        return " ".join([identity, *hash_named_files(options)])
 
     @property
     def memory_gb(self) -> float:
@@ -109,15 +125,16 @@ class ImageModel(Operator, ABC):
         return sum(file.stat().st_size for file in self._files) / 1e9
 
     @property
+    def _is_single_file(self) -> bool:
+        return self.checkpoint.commit is None and os.path.isfile(self.model)
+
+    @property
     def _files(self) -> list[Path]:
-        """The files of a local model, without the caches that change although it does not."""
-        if self.path.is_file():
-            return [self.path]
-        files = []
-        for folder, subfolders, names in os.walk(self.path, followlinks=True):
-            subfolders[:] = [name for name in subfolders if not name.startswith((".", "__pycache"))]
-            files += [Path(folder, name) for name in names]
-        return sorted(filter(Path.is_file, files))
+        """The files of a local model. A single file is followed by its `DATA_SUFFIXES`."""
+        if not self._is_single_file:
+            return sorted(walk_files(self.checkpoint.download()))
+        paths = (Path(self.model + suffix).absolute() for suffix in ("", *DATA_SUFFIXES))
+        return list(filter(Path.is_file, paths))
 
     @property
     def writes(self) -> pa.Schema:
@@ -146,7 +163,7 @@ class ImageModel(Operator, ABC):
         return batch
 
     def _network(self, device: str) -> Network:
-        network = _load(_CacheKey(type(self), repr(self), self), self.path, device)
+        network = _load(_CacheKey(type(self), repr(self), self), device, *self._files)
         return partial(self._score_columns, network)
 
     def _score_columns(self, network: Any, inputs: "Tensor") -> "Tensor":
@@ -176,12 +193,41 @@ class _CacheKey:
     model: ImageModel = field(compare=False)
 
 
-@cache_models(4)
-def _load(key: _CacheKey, _path: Path, device: str) -> Any:
-    """Load a network. The cache uses ``_path`` to notice changed files."""
-    import torch
+@cache
+def _link_alone(files: tuple[Path, ...]) -> Path:
+    """Link files into a new folder, which lasts as long as this process. Return the first link."""
+    folder = Path(tempfile.mkdtemp(prefix="nextscale-model-"))
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    for file in files:
+        (folder / file.name).symlink_to(file)
+    return folder / files[0].name
 
-    network = key.model.load(device)
+
+@cache_models(4)
+def _load(key: _CacheKey, device: str, *_files: Path) -> Any:
+    """Load a network. The cache uses ``_files`` to notice changes."""
+    model = key.model
+    try:
+        network = model.load(device)
+    except Exception as error:
+        if model._is_single_file and str(model.path.parent) in str(error):
+            raise ConfigError(
+                f"{error}. `load` only sees the file {as_written(model.model)}: if it needs "
+                "others, give them a folder of their own, and set `model` to that folder"
+            ) from error
+        raise
     if network is None or isinstance(network, Mapping):
         raise TypeError("`load` has returned no network: create one, and load its weights")
-    return network.to(device).eval() if isinstance(network, torch.nn.Module) else network
+    _prepare_modules(network, device)
+    return network
+
+
+def _prepare_modules(network: Any, device: str) -> None:
+    """Move a PyTorch module, or each one in a tuple or list, to the device, and call ``eval``."""
+    import torch
+
+    if isinstance(network, torch.nn.Module):
+        network.to(device).eval()
+    elif isinstance(network, tuple | list):
+        for item in network:
+            _prepare_modules(item, device)

@@ -38,6 +38,7 @@ from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.pipelines.engine import part_tasks
 from nextscale.pipelines.engine.asking import ask_servers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
+from nextscale.pipelines.engine.failed_table import refuse_failed_table
 from nextscale.pipelines.engine.in_process import (
     crash_marker,
     run_in_process,
@@ -54,7 +55,6 @@ from nextscale.pipelines.engine.part_tasks import SIDE_TASKS, FinishedPart
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
-from nextscale.pipelines.engine.row_inputs import path_of
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.table import stored
@@ -85,6 +85,7 @@ def run_phase(
     Raises:
         ConfigError: If an operator's columns are missing, or the pool does not fit into the
             session. Both are checked before any work.
+        ConfirmationError: If nearly all rows fail, and the phase has ``needs_confirmation``.
     """
     check_columns(phase)
     phase = choose_followers(storage, phase, retry)
@@ -110,6 +111,8 @@ def run_phase(
             job = with_unit_inputs(job)
         with paying(storage, phase):
             parts = tuple(_update_parts(job, sized, costs, other_sources))
+        if phase.needs_confirmation:
+            refuse_failed_table(job, parts)
     except BaseException:  # This includes Ctrl-C.
         costs.add_amounts(take_used())  # Count what an unfinished `prepare` has used.
         costs.save()
@@ -158,29 +161,15 @@ def run_phase(
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
     for path in cost_files:  # The run's record now contains these costs.
         storage.remove(path)
-    _remove_provisional_parts(storage, record, written)
+    # In a file that `assign_ids` has rewritten, rows with equal keys have the same id. A takedown
+    # that selects one of them would therefore remove the sample that owns the id.
+    job.remove_unlisted(set(written).difference(record.paths()))
     return record
 
 
 def _new_cost_file(phase: PhaseSpec) -> str:
     """Return a path for the costs of a run, which the table's next record will include."""
     return f"{phase.account}{time.time():.3f}.json"
-
-
-def _remove_provisional_parts(storage: Storage, record: TableRecord, written: list[str]) -> None:
-    """Delete the files that `assign_ids` has rewritten, unless an earlier version uses them.
-
-    In such a file, rows with equal keys have the same id. A takedown that selects one of these rows
-    would therefore remove the sample that owns the id.
-    """
-    provisional = set(written).difference(record.paths())
-    if not provisional:
-        return
-    for version in records.load_versions(storage, record.table).values():
-        provisional.difference_update(version.paths())
-    for path in provisional:
-        storage.remove(path_of(path))
-        storage.remove(path)
 
 
 def _update_parts(

@@ -23,7 +23,13 @@ from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of, origin_prefixes
-from nextscale.infra.tables.records import Part, TableRecord, load_record, load_variants
+from nextscale.infra.tables.records import (
+    Part,
+    TableRecord,
+    load_record,
+    load_variants,
+    load_versions,
+)
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Retry
@@ -168,6 +174,15 @@ class Job:
         path = self.part_path(number)
         self.storage.remove(path_of(path))
         self.storage.remove(path)
+
+    def remove_unlisted(self, paths: Iterable[str]) -> None:
+        """Remove the files of some parts, unless a stored version of the table lists them."""
+        unlisted = set(paths)
+        for version in load_versions(self.storage, self.phase.table).values() if unlisted else ():
+            unlisted.difference_update(version.paths())
+        for path in unlisted:
+            self.storage.remove(path_of(path))
+            self.storage.remove(path)
 
     def units(self, number: int) -> str:
         """Return the temporary folder for the units (separately saved row chunks) of a part.

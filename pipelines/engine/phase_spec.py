@@ -108,6 +108,8 @@ class PhaseSpec:
     gpu_unit_rows: int | None = None
     # The workspace with the answers of models, if the table is in a temporary one.
     answers_in: Storage | None = None
+    # Whether to stop with a question if nearly all rows fail (see `failed_table`).
+    needs_confirmation: bool = False
 
     @property
     def all_operators(self) -> tuple[Operator, ...]:

@@ -35,21 +35,6 @@ PACKS = {"tokenize": {"operator": {"precision": "fp32"}}, "pack": {}}
 
 
 @pytest.fixture
-def write_module(tmp_path, monkeypatch):
-    """Return a function that writes code to a module with a new name, and returns that name."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-    name = f"lab_{abs(hash(tmp_path))}"
-
-    def write(code):
-        Path(f"{name}.py").write_text(code)
-        return name
-
-    yield write
-    sys.modules.pop(name, None)
-
-
-@pytest.fixture
 def resnet(write_module, photos):
     """A folder with a copy of a published model, next to a folder of photographs."""
     shutil.copytree(find_checkpoint(published("timm/resnet18.a1_in1k")).download(), "resnet")

@@ -7,15 +7,18 @@ from dataclasses import dataclass, replace
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, SOURCE_FILE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
+from nextscale.operators.trial import TRIAL_ROWS
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.job import reusable_record
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
+from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.unit_reader import set_column
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -107,8 +110,24 @@ def document_phase(
             "dataset": recipe.dataset,
             "inversion": section.inversion,
         },
+        prepare=_try_transforms if operator.transforms else None,
     )
     return _refer_to_sources(recipe, phase, score_columns(recipe, curated, document_pixels.SCORES))
+
+
+def _try_transforms(storage: Storage, phase: PhaseSpec, _: Retry | None) -> None:
+    """Try the transforms on a few images from all over the dataset. Raises PluginError."""
+    [operator] = phase.operators
+    assert isinstance(operator, ImageText)
+    parts = range(phase.num_parts)[:: ceil_div(phase.num_parts, TRIAL_ROWS) or 1]
+    batches = []
+    for part in parts:
+        rows = phase.input.rows(storage, part)
+        if len(rows):
+            step = ceil_div(len(rows) * len(parts), TRIAL_ROWS)
+            batches.append(phase.input.load(storage, rows.take(list(range(0, len(rows), step)))))
+    if batches:
+        operator.try_transforms(pa.concat_tables(batches))
 
 
 def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -> Phase:

@@ -17,7 +17,7 @@ from typing import Any
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import as_dict
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -34,6 +34,7 @@ from nextscale.pipelines.stages.pack.dataset_card import (
 )
 from nextscale.pipelines.stages.pack.noise_variants import SHARED, TOKENIZER_METADATA
 from nextscale.pipelines.stages.pack.packed_versions import (
+    count_packed,
     find_outdated,
     store_complete,
     write_versions,
@@ -48,10 +49,17 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 logger = logging.getLogger(__name__)
 
+# A night rarely changes this fraction of the documents, so a run asks before it removes more.
+LARGE_FRACTION = 0.25
+MIN_LARGE_REMOVAL = 5
+
 
 @dataclass(frozen=True)
 class PackTable(PackPhase, Table):
     """The table ``packs/<name>`` of the workspace."""
+
+    # Whether to stop with a question before a large part of the packs is removed.
+    needs_confirmation: bool = False
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
         """Keep up-to-date packs, but clean up after them and restore a missing card or codebook."""
@@ -76,6 +84,7 @@ class PackTable(PackPhase, Table):
         Raises:
             ConfigError: There is nothing to pack, the tables are incompatible, the mixture's
                 weights cannot be met, or packed documents are outdated and ``outdated`` is "stop".
+            ConfirmationError: ``needs_confirmation`` is set, and a large part would be removed.
         """
         old = records.load_record(storage, self.table)
         started = time.time()
@@ -164,6 +173,8 @@ class PackTable(PackPhase, Table):
                 f"{self.table}: {problem}. Set pack.outdated=remove, after which training can "
                 "continue, or see docs/guides/lifecycle.md"
             )
+        if self.outdated == "remove" and self.needs_confirmation:
+            _refuse_large_removal(storage, old, len(outdated_documents))
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
         if self.outdated == "rebuild":
             return from_scratch, 0
@@ -243,6 +254,18 @@ class PackTable(PackPhase, Table):
                 f"  note: {self.table} has no codebook, because its tokenizer is {expected}, not "
                 f"{given}: set `tokenizer` as in the datasets, and run the command again"
             )
+
+
+def _refuse_large_removal(storage: Storage, packs: TableRecord, num_outdated: int) -> None:
+    """Raise ConfirmationError if the outdated documents are a large part of the packs."""
+    if num_outdated < MIN_LARGE_REMOVAL:
+        return
+    num_packed = count_packed(storage, packs)
+    if num_outdated > LARGE_FRACTION * num_packed:
+        raise ConfirmationError(
+            f"{packs.table}: pack.outdated=remove would take {num_outdated:,} of {num_packed:,} "
+            "documents out of their packs, because they were since rejected, deleted or changed",
+        )
 
 
 def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:

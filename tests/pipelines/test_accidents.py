@@ -1,0 +1,138 @@
+"""No single mistake empties a dataset, and after its repair a run continues with what it has."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import nextscale
+from tests.answers import write_tar
+from tests.pipelines.projects import command, save_recipe, select
+
+NUM_IMAGES = 20
+NIGHTLY = ("pack", "crawl.yaml", "pack.outdated=remove")
+MOSAIC = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "pack": {}}
+TRANSFORMS = """
+import random
+import numpy as np
+
+def hide_logo(image, key, mask):
+    if key.endswith("3"):
+        image[np.load(mask)] = 0
+    return image
+
+def hide_all_logos(image, key, mask):
+    np.load(mask)
+    return hide_logo(image, key, mask)
+
+def add_noise(image):
+    image[:8] = random.randrange(256)
+    return image
+"""
+# It fails its rows instead of raising, as an operator should for bad data.
+SCORE = """
+import os
+import pyarrow as pa
+
+def look_up(batch):
+    error = {"stage": "look_up", "type": "unknown", "message": "the table is missing"}
+    error = None if os.path.exists("table.csv") else error
+    errors = pa.array([error] * len(batch), batch["error"].type)
+    batch = batch.drop_columns("error").append_column("error", errors)
+    return batch.append_column("known", pa.repeat(True, len(batch)))
+"""
+
+pytestmark = pytest.mark.usefixtures("without_summaries")
+
+
+@pytest.fixture(autouse=True)
+def project(write_module):
+    for number in range(2):
+        write_tar(f"crawl/{number}.tar", range(10 * number, 10 * number + 10))
+    command("pack", write_recipe())
+
+
+def write_recipe(*transforms, **sections):
+    documents = {"level": 64, "transforms": transforms}
+    return save_recipe("crawl", "webdataset", documents=documents, **MOSAIC, **sections)
+
+
+def count_packed():
+    packs = nextscale.open_packs("workspace/packs/crawl-64")
+    return sum(len(packs[number].documents) for number in range(len(packs)))
+
+
+def count_computed(kind):
+    """Return the rows that all runs have computed for the tables of a kind."""
+    return sum(select(f"SELECT rows_computed FROM runs WHERE \"table\" LIKE '{kind}/%'"))
+
+
+def with_mask(function):
+    return {"use": function, "reads": ["key"], "options": {"mask": "logo.npy"}}
+
+
+def test_a_transform_without_its_file_stops_the_run_and_a_new_file_changes_the_images(write_module):
+    write_recipe(with_mask(f"{write_module(TRANSFORMS)}:hide_all_logos"))
+    last_line = command(*NIGHTLY, "--yes", status=2).splitlines()[-1]
+    assert "FileNotFoundError" in last_line
+    assert count_packed() == NUM_IMAGES
+
+    for number, mask in enumerate((np.eye(64), np.tri(64)), start=1):
+        np.save("logo.npy", mask.astype(bool))
+        command(*NIGHTLY)
+        assert count_packed() == NUM_IMAGES
+        assert count_computed("tokens") == NUM_IMAGES + 2 * number  # Two keys end with 3.
+
+
+def test_a_random_transform_stops_the_run(write_module):
+    write_recipe(f"{write_module(TRANSFORMS)}:add_noise")
+    assert "two different results" in command(*NIGHTLY, status=2).splitlines()[-1]
+    assert count_computed("documents") == NUM_IMAGES
+
+
+@pytest.mark.promise
+def test_a_step_whose_rows_fail_changes_no_table_and_needs_no_retry(write_module):
+    operator = {"use": f"{write_module(SCORE)}:look_up", "columns": {"known": "bool"}}
+    write_recipe(scores=[{"name": "known", "operators": [operator]}])
+    for _ in range(2):  # The next night must not continue with the failed rows.
+        last_line = command(*NIGHTLY, status=2).splitlines()[-1]
+        assert "20 of its 20 rows, mostly as look_up:unknown (the table is missing)" in last_line
+    assert select("SELECT count(*) FROM documents") == [NUM_IMAGES]
+
+    Path("table.csv").touch()
+    command(*NIGHTLY)
+    assert (count_packed(), count_computed("tokens")) == (NUM_IMAGES, NUM_IMAGES)
+
+
+def test_a_source_of_mostly_bad_files_only_needs_one_confirmation():
+    write_tar("crawl/2.tar", range(20, 220), draw=lambda number: b"<html>")
+    assert "--yes" in command(*NIGHTLY, status=2)
+    command(*NIGHTLY, "--yes")
+    write_tar("crawl/3.tar", range(220, 240), draw=lambda number: b"<html>")
+    command(*NIGHTLY)
+    assert count_packed() == NUM_IMAGES
+
+
+@pytest.mark.parametrize("cause", ["rule", "disk"])
+@pytest.mark.promise
+def test_removing_a_large_part_of_the_packs_needs_confirmation(cause):
+    def cause_accident():
+        if cause == "rule":
+            write_recipe(decide={"rules": [{"name": "typo", "keep": "key LIKE '0%'"}]})
+        else:
+            shutil.move("crawl/1.tar", "unmounted.tar")
+
+    cause_accident()
+    assert "10 of 20 documents" in command(*NIGHTLY, status=2).splitlines()[-1]
+    assert count_packed() == NUM_IMAGES
+
+    write_recipe()
+    if cause == "disk":
+        shutil.move("unmounted.tar", "crawl/1.tar")
+    command(*NIGHTLY)
+    assert count_packed() == count_computed("scores") == count_computed("tokens") == NUM_IMAGES
+
+    cause_accident()
+    command(*NIGHTLY, "--yes")
+    assert count_packed() == NUM_IMAGES // 2
