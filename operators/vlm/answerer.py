@@ -14,7 +14,7 @@ from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.infra.tables.answer_store import Row
 from nextscale.operators.vlm.answer_watch import MAX_BLOCK, MIN_USABLE
 from nextscale.operators.vlm.asker import Asker, Reply
-from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.request import Question, RequestParameters, are_related
 from nextscale.operators.vlm.stored_answers import (
     SAVE_S,
     Answer,
@@ -36,6 +36,7 @@ class Asked(NamedTuple):
 def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[AnswerKey, list[Row]]:
     """Return `StoredAnswers.find_history` for questions. The caller must then save ``stored``."""
     histories = stored.find_history({question.key for question, _ in asked})
+    _add_undeclared_answers(stored, asked, histories)
     for question, sample_id in asked:
         # Without the hash of a file, only a sample's id leads a takedown to the answer.
         rows = histories[question.key]
@@ -45,6 +46,27 @@ def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[Answer
     if stored.former_token_limits is not None:
         _add_former_answers(stored, asked, histories)
     return histories
+
+
+def _add_undeclared_answers(
+    stored: StoredAnswers, asked: Sequence[Asked], histories: dict[AnswerKey, list[Row]]
+) -> None:
+    """Copy the answers that the model of `answers_as` has given before a recipe declared it."""
+    unanswered = {
+        item.question.key: (item, replace(item.question, answers_as=None).key)
+        for item in asked
+        if item.question.answers_as and not histories[item.question.key]
+    }
+    if not unanswered:
+        return
+    undeclared = stored.find_history({key for _, key in unanswered.values()})
+    for key, ((question, sample_id), undeclared_key) in unanswered.items():
+        for row in without_discarded(undeclared[undeclared_key]):
+            name = row["model"] or question.answers_as
+            if name == question.answers_as or are_related(question.parameters["model"], name):
+                hashes = tuple(row["content_hashes"])
+                new_key = key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)
+                histories[key].append(stored.add(new_key, Answer.from_row(row), sample_id))
 
 
 def _add_former_answers(

@@ -8,7 +8,7 @@ becomes a further variant.
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
@@ -32,6 +32,7 @@ from nextscale.operators.vlm.answers import (
 )
 from nextscale.operators.vlm.caption_style import (
     GIVEN,
+    TRANSCRIPTION_PROMPT,
     FilledStyle,
     MissingValueError,
     Style,
@@ -96,6 +97,8 @@ class Caption(RequestParameters):
     # engine `given`, a caption that fails a check also becomes null. `documents.allow_no_text` sets
     # this option.
     optional: bool = False
+    # Whether the answer to `prompt` quotes the text in the image, as for a style.
+    transcription: bool | None = None
     # Kinds of captions to mix, such as long and short. They replace `prompt` and `max_tokens`.
     styles: tuple[Style, ...] = ()
     per_image: int = 1  # Number of styles that each image draws, by their weights.
@@ -105,6 +108,8 @@ class Caption(RequestParameters):
     probe: Probe | None = None
 
     def __post_init__(self) -> None:
+        if self.transcription is None and self.prompt == TRANSCRIPTION_PROMPT:
+            object.__setattr__(self, "transcription", True)
         super().__post_init__()
         check_range(self, ("per_image",), 1)
         if self.styles and self.engine == "given":
@@ -113,13 +118,18 @@ class Caption(RequestParameters):
         if self.styles and all(style.is_given for style in self.styles):
             raise ConfigError("`styles` only has the style given: add one, or use `engine: given`")
         self.check_model()
+        for style in self.all_styles:
+            style.require_known_kind()
 
     @property
     def all_styles(self) -> tuple[Style, ...]:
         """The caption styles to draw from. A single ``prompt`` counts as one unnamed style."""
         if self.engine == "given":
             return (_GIVEN_STYLE,)
-        return self.styles or (Style(name="", prompt=self.prompt, max_tokens=self.max_tokens),)
+        if self.styles:
+            return self.styles
+        style = Style(name="", prompt=self.prompt, max_tokens=self.max_tokens)
+        return (replace(style, transcription=self.transcription),)
 
     @property
     def _value_columns(self) -> tuple[str, ...]:

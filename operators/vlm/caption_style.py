@@ -20,7 +20,6 @@ from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, failed_checks
 from nextscale.operators.vlm.cleaning import clean_answer, clean_description, clean_verbatim
 from nextscale.operators.vlm.ocr_agreement import UNREAD, disagrees_with_ocr, reliable_ocr_text
 from nextscale.operators.vlm.prompt import (
-    PROMPTS,
     columns_of,
     fill,
     read_prompt,
@@ -28,6 +27,7 @@ from nextscale.operators.vlm.prompt import (
 )
 
 GIVEN = "given"
+TRANSCRIPTION_PROMPT = "text_rich.txt"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class Style:
     min_characters: int | None = None
     max_characters: int = MAX_CHARACTERS  # Captions with more characters fail the check `too_long`.
     # Whether the answer quotes the text in the image. It is then compared with `ocr_text` instead
-    # of the image. Default: only for the prompt text_rich.txt.
+    # of the image. A prompt with {ocr_text} must set it. Default: true for `prompt: text_rich.txt`.
     transcription: bool | None = None
     # Whether the answer keeps its Markdown, lists and sentences that address a reader. Default:
     # only for a transcription.
@@ -59,6 +59,8 @@ class Style:
         # The style `given` uses the source's own caption instead of asking a model.
         if self.is_given and self.prompt:
             raise ConfigError(f"style `{GIVEN}` cannot have a prompt. Rename the style.")
+        if self.transcription is None and self.prompt == TRANSCRIPTION_PROMPT:
+            object.__setattr__(self, "transcription", True)
         if not self.is_given:
             object.__setattr__(self, "prompt", read_prompt(self.prompt))
         check_positive(self, "weight")
@@ -71,9 +73,7 @@ class Style:
 
     @property
     def is_transcription(self) -> bool:
-        if self.transcription is None:
-            return self.prompt == _read_transcription_prompt()
-        return self.transcription
+        return bool(self.transcription)
 
     @property
     def is_verbatim(self) -> bool:
@@ -87,14 +87,18 @@ class Style:
         ocr_columns = ("ocr_text", "ocr_score") if self.is_transcription else ()
         return (*columns_of(self.prompt), *ocr_columns)
 
+    def require_known_kind(self) -> None:
+        """Raise ConfigError if the prompt quotes the OCR, and `transcription` is not set."""
+        if self.transcription is None and "ocr_text" in columns_of(self.prompt):
+            place = f"the prompt of style `{self.name}`" if self.name else "`prompt`"
+            raise ConfigError(
+                f"{place} contains {{ocr_text}}: add `transcription: true` beside it if the answer "
+                "quotes the image's text, and otherwise `transcription: false`"
+            )
+
     def fill_example(self) -> "FilledStyle":
         """Return the style without the values of any sample, for the trial of a server."""
         return FilledStyle(self, without_variables(self.prompt))
-
-
-@cache
-def _read_transcription_prompt() -> str:
-    return read_prompt(str(PROMPTS / "text_rich.txt"))
 
 
 def check_styles(styles: Sequence[Style], per_image: int) -> None:

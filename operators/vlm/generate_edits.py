@@ -8,8 +8,11 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.lazy_modules import cv2
+from nextscale.infra.schema import sample_id
+from nextscale.infra.tables.answer_store import Row
 from nextscale.operators.vlm.client import Request
 from nextscale.operators.vlm.generate_images import TEST_PROMPT, GenerateImages, read_image
+from nextscale.operators.vlm.stored_answers import AnswerKey
 from nextscale.operators.vlm.trial import draw_image
 from nextscale.operators.web.download_images import LOCATION
 
@@ -21,16 +24,33 @@ class GenerateEdits(GenerateImages):
     """Generate the output of each edit from its inputs and its instruction (paper, 5.3.1).
 
     The endpoint must implement ``/images/edits`` of OpenAI's images API. It gets the inputs as PNG
-    files, upright and without metadata. Rows fail as in `GenerateImages`, or with the type of a
-    `DecodeError`.
+    files, upright and without metadata. Each row with the same inputs and instruction gets its own
+    output. Rows fail as in `GenerateImages`, or with the type of a `DecodeError`.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("files", "input_bytes", "caption", "metadata", "error")
-    varies_by_row: ClassVar[bool] = False  # The key of an edit has the paths of its inputs.
 
     # Width and height of the outputs, in the endpoint's notation. With null, the server chooses. A
     # fixed size may stretch or crop the images.
     size: str | None = None
+
+    @staticmethod
+    def _name_draw(settings: Mapping[str, Any], sample: Mapping[str, Any]) -> list[Any]:
+        """Return the id or the number of a candidate. Other keys have paths, which may change."""
+        if settings.get("has_key_column"):
+            return [sample["key"]]
+        return [sample["occurrence"]] if sample.get("occurrence") else []
+
+    def _choose_draw(
+        self, key: AnswerKey, sample: Mapping[str, Any], paid: Mapping[str, Sequence[Row]]
+    ) -> AnswerKey:
+        """Also find the image that a row has paid for before its id was a part of the key."""
+        without_id = self.identify_image(key.subject, vars(self) | {"has_key_column": False}, {})
+        for row in paid[without_id.question]:
+            _, _, source = row["table"].partition("/")
+            if row["sample_id"] == sample_id(source, sample["key"]) and not paid[key.question]:
+                key = key._replace(question=without_id.question)
+        return super()._choose_draw(key, sample, paid)
 
     def _inputs(self, batch: pa.Table, row: int) -> list[bytes]:
         inputs: list[bytes] = batch["input_bytes"][row].as_py()

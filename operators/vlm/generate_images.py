@@ -3,6 +3,7 @@
 import base64
 import binascii
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass, field, replace
@@ -12,11 +13,14 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import WORKSPACE, digest, hash_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.accounting import USED
+from nextscale.infra.tables.answer_store import Row
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.columns import append_results
 from nextscale.operators.image.blocklist import Blocklist, listed_error
@@ -59,9 +63,10 @@ class GenerateImages(Endpoint, Operator):
     version: ClassVar[int] = 1
     sends_requests: ClassVar[bool] = True
     asks_model: ClassVar[bool] = True
-    # Whether rows with equal requests get different images, so that their keys identify them.
-    varies_by_row: ClassVar[bool] = True
-    not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace", "blocklist")
+    not_in_output: ClassVar[tuple[str, ...]] = (
+        *Endpoint.not_in_output,
+        *("workspace", "blocklist", "has_key_column", "other_sources"),
+    )
 
     # URL of the endpoint without `/images/…`, such as `http://localhost:8000/v1`, or a
     # list of the URLs of several servers with the same model.
@@ -74,6 +79,17 @@ class GenerateImages(Endpoint, Operator):
     options: dict[str, Any] = field(default_factory=dict)
     workspace: str = ""  # Workspace to which the images are written. Set automatically.
     blocklist: Blocklist | None = None  # Listed inputs are never sent. Set automatically.
+    has_key_column: bool = False  # Whether the source names its rows. Set automatically.
+    # The recipe's other sources, whose images this one does not share. Set automatically.
+    other_sources: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.options.get("n", 1) != 1:
+            raise ConfigError(
+                f"`options.n` is {self.options['n']}, but a row only keeps one image: remove it, "
+                "and repeat the row in the source for each candidate"
+            )
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Generate the images that the workspace does not have yet."""
@@ -110,8 +126,8 @@ class GenerateImages(Endpoint, Operator):
         hashes = {row: tuple(map(hash_file, files)) for row, files in inputs.items()}
         removed = forgotten.find(Storage(self.workspace), chain.from_iterable(hashes.values()))
         matcher = self.blocklist.open() if self.blocklist else None
-        names = {"key", "occurrence", "caption", "metadata"}.intersection(batch.column_names)
-        samples = batch.select(sorted(names)).to_pylist()
+        names = {"source", "key", "occurrence", "caption", "metadata"}
+        samples = batch.select(sorted(names.intersection(batch.column_names))).to_pylist()
 
         keys = {}
         for row in inputs:
@@ -128,7 +144,23 @@ class GenerateImages(Endpoint, Operator):
             else:
                 message = "the row has no text from which to generate"
                 errors[row] = {"stage": _STAGE, "type": "no_caption", "message": message}
-        return keys
+
+        stored = current_answers()
+        if stored is None or not (self.other_sources or self.has_key_column):
+            return keys
+        paid = defaultdict(list)
+        for stored_row in stored.find_rows("subject", {key.subject for key in keys.values()}):
+            paid[stored_row["question"]].append(stored_row)
+        return {row: self._choose_draw(key, samples[row], paid) for row, key in keys.items()}
+
+    def _choose_draw(
+        self, key: AnswerKey, sample: Mapping[str, Any], paid: Mapping[str, Sequence[Row]]
+    ) -> AnswerKey:
+        """Return a row's key, given the stored results about its subject by their question."""
+        payers = {row["table"] for row in paid[key.question]}
+        if payers and payers <= set(map(Tables.SAMPLES.of, self.other_sources)):
+            return key._replace(question=digest(key.question, sample["source"]))
+        return key
 
     @classmethod
     def identify_image(
@@ -142,9 +174,13 @@ class GenerateImages(Endpoint, Operator):
             sample: The image's row of `samples`.
         """
         question = [subject, *(settings[name] for name in ("model", "size", "options"))]
-        if cls.varies_by_row:
-            question += [sample.get("key"), sample.get("occurrence")]
+        question += cls._name_draw(settings, sample)
         return AnswerKey("image", subject, digest(canonical(question)))
+
+    @staticmethod
+    def _name_draw(settings: Mapping[str, Any], sample: Mapping[str, Any]) -> list[Any]:
+        """Return what distinguishes the rows of a source that have equal requests."""
+        return [sample.get("key"), sample.get("occurrence")]
 
     def _generate(
         self, batch: pa.Table, rows: Mapping[AnswerKey, int], stored: StoredAnswers

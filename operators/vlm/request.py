@@ -52,7 +52,6 @@ class RequestParameters(Endpoint, Operator):
     not_in_output: ClassVar[tuple[str, ...]] = (
         *Endpoint.not_in_output,
         "ask",
-        "answers_as",
         "rename",
         "device",
         "batch_rows",
@@ -66,7 +65,8 @@ class RequestParameters(Endpoint, Operator):
     engine: str = "openai"  # How the model is run. Each operator defines its own choices.
     # Name of the model on the server, or its hub id or folder for the engine `transformers`.
     model: PathOrName = ""
-    # The name in the server's responses, if it is the same model under an unrelated name.
+    # The name in the server's responses, if it is unrelated to `model`. Stored answers of a model
+    # with any other unrelated name are then not used.
     answers_as: str | None = None
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
     # need the file. Variables such as {caption} and {metadata.title} insert a sample's values.
@@ -312,6 +312,7 @@ class RequestParameters(Endpoint, Operator):
             system=self.system,
             short_side=self.side_of(style),
             field_names={**self.rename, **left_out},
+            answers_as=self.answers_as,
         )
 
     def request_text(
@@ -372,6 +373,7 @@ class Question:
     short_side: int = SHORT_SIDE  # Larger images are reduced to this many pixels.
     # The server's name for each field that has another one, or None to leave the field out.
     field_names: Mapping[str, str | None] = field(default_factory=dict)
+    answers_as: str | None = None  # The model that must answer, if the request has an alias.
     attempt: int = 0  # The number of answers that retries have discarded. It is not in the key.
 
     @property
@@ -397,6 +399,7 @@ class Question:
         settings = {name: value for name, value in self.parameters.items() if name != "max_tokens"}
         question = [views, self.labels, self.text, settings, self.engine_settings, self.choices]
         question += [self.system] if self.system else []
+        question += [{"answers_as": self.answers_as}] if self.answers_as else []
         media = [f"{view.content_hash} {view.time_s}" for view in views]
         return AnswerKey(
             kind=self.kind,
@@ -448,6 +451,11 @@ class Question:
         system = {"role": "system", "content": [{"type": "text", "text": self.system}]}
         user = {"role": "user", "content": content}
         return [system, user] if self.system else [user]
+
+
+def are_related(model: str, answered_by: str) -> bool:
+    """Return whether a server has only added to a model's name, such as a folder or a date."""
+    return model.rstrip("/").rpartition("/")[2].casefold() in answered_by.casefold()
 
 
 def shrink(image: Pixels, short_side: int) -> Pixels:

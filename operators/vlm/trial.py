@@ -25,7 +25,7 @@ from nextscale.operators.vlm.endpoint import (
     is_loopback,
     is_transient,
 )
-from nextscale.operators.vlm.request import Question, RequestParameters
+from nextscale.operators.vlm.request import Question, RequestParameters, are_related
 from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.operators.vlm.stored_answers import Answer
 
@@ -221,6 +221,8 @@ def _suggest_other_field(
     fields = set(request.body or ()) - {"model", "messages", "prompt"}
     words = re.findall(r"\w+", error.message)
     name = next((word for word in words if word in fields), None)
+    if name == "max_completion_tokens" and "max_tokens" in fields.intersection(words):
+        name = "max_tokens"  # The error names the field that it refuses, and its replacement.
     if not isinstance(endpoint, RequestParameters):
         return name and f"Change or remove `{name}`"
     if name is None:
@@ -255,20 +257,19 @@ def _ask(operator: RequestParameters, question: Question, *, is_known: bool = Fa
 def _require_model(operator: RequestParameters, answered_by: str | None) -> None:
     """Raise ConfigError if a server ignores `model`, so that its answers would get a wrong name."""
     model = as_written(operator.model)
-    if not answered_by or answered_by == operator.answers_as or _are_related(model, answered_by):
+    if not answered_by or answered_by == operator.answers_as or are_related(model, answered_by):
         return
+    problem = f"the server {operator.addresses[0]} answers as `{answered_by}`"
+    if operator.answers_as:
+        raise ConfigError(
+            f"{problem}, but `answers_as` is `{operator.answers_as}`: correct it or `base_url`"
+        )
     listed = list_models(operator)
     if not isinstance(listed, list) or model not in listed:  # A gateway lists its aliases.
         raise ConfigError(
-            f"the server {operator.addresses[0]} answers as `{answered_by}`, but `model` is "
-            f"`{model}`: correct `model` or `base_url`. If both are the same model, add "
-            f"`answers_as: {answered_by}`, which keeps the stored answers"
+            f"{problem}, but `model` is `{model}`: correct `model` or `base_url`. If both are the "
+            f"same model, add `answers_as: {answered_by}`, which keeps its stored answers"
         )
-
-
-def _are_related(model: str, answered_by: str) -> bool:
-    """Return whether a server has only added to a model's name, such as a folder or a date."""
-    return model.rstrip("/").rpartition("/")[2].casefold() in answered_by.casefold()
 
 
 def _require_sight(operator: RequestParameters) -> None:

@@ -6,7 +6,7 @@ models are counted later, just before each phase (see `replaced_results`).
 
 import logging
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.schema import digest
@@ -21,6 +21,7 @@ from nextscale.infra.tables.records import (
     load_record,
     runs_with_settings,
 )
+from nextscale.operators.image.transform import Transform
 from nextscale.operators.vlm.prompt import list_bundled
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.pipelines.decisions.balance import VERSION, Balance, count_uses
@@ -29,6 +30,7 @@ from nextscale.pipelines.decisions.waivers import BALANCE_SPEC
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison
+from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.summary.funnel import packs_of
 
 logger = logging.getLogger(__name__)
@@ -38,6 +40,14 @@ MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
 # New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
+UPGRADE = "the upgrade of nextscale"
+
+
+class Upgrade(NamedTuple):
+    """A change of nextscale that has outdated a table."""
+
+    name: str  # What has changed, such as "the operator Caption".
+    is_prompt: bool = False
 
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
@@ -70,43 +80,45 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
             gpu_s += count_gpu_s(storage, record)
             if record.num_rows > MAX_REQUESTS and _downloads_again(storage, table, record):
                 repeated_work.append(f"the downloads of {record.num_rows:,} samples")
-            if any(operator.asks_model for operator in table.operators):
+            if _asks_model(table):
                 num_answers += record.num_rows
 
     if gpu_s > MAX_GPU_S:
         repeated_work.append(f"up to {clock(gpu_s)} hours of GPU time")
     if repeated_work and num_answers:  # A confirmation also covers the later questions.
         repeated_work.append(f"perhaps the answers of a model for up to {num_answers:,} samples")
-    problems = list(_describe_new_selections(storage, outdated))
+    problems = list(_describe_new_selections(storage, outdated).values())
     other_fix = "stay with your earlier version" if problems else "undo the change"
     if repeated_work:
-        problems.append(
-            f"the parameters or operators of {', '.join(changed)} have changed, so the run would "
-            f"repeat {' and '.join(repeated_work)}"
-        )
+        cause = f"the parameters or operators of {', '.join(changed)} have changed"
+        if changed and set(changed) <= describe_upgrades(storage, outdated).keys():
+            cause = f"{UPGRADE} has changed {', '.join(changed)}"
+            other_fix = "stay with your earlier version"
+        problems.append(f"{cause}, so the run would repeat {' and '.join(repeated_work)}")
     if problems:
         raise ConfirmationError(". Also, ".join(problems), other_fix)
 
 
-def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -> Iterator[str]:
-    """Yield what it costs if an upgrade resamples a dataset that has paid answers or packs."""
+def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -> dict[str, str]:
+    """Return what it costs if an upgrade resamples a dataset with answers or packs, by table."""
     tables = [comparison.table for comparison in outdated]
-    phases = (table for table in tables if isinstance(table, PhaseSpec))
-    asks_model = any(operator.asks_model for phase in phases for operator in phase.operators)
+    asks_model = any(_asks_model(table) for table in tables if isinstance(table, PhaseSpec))
     decisions = (table for table in tables if isinstance(table, Decision))
+    costs = {}
     for dataset, settings in {
         item.dataset: item.config.balance for item in decisions if item.config.balance
     }.items():
         old = load_record(storage, Tables.DECISIONS.of(dataset))
         if old is None or not _selects_otherwise(storage, old, settings):
             continue
-        effects = ["pay for the captions of newly selected samples"] if asks_model else []
+        effects = ["pay for requests about newly selected samples"] if asks_model else []
         effects += ["change the packs"] if packs_of(storage, dataset) else []
         if effects:
-            yield (
-                f"this version of nextscale resamples {dataset} differently, so the run would "
+            costs[old.table] = (
+                f"{UPGRADE} resamples {dataset} differently, so the run would "
                 f"{' and '.join(effects)}"
             )
+    return costs
 
 
 def _selects_otherwise(storage: Storage, old: TableRecord, settings: Balance) -> bool:
@@ -151,40 +163,73 @@ def count_gpu_s(storage: Storage, record: TableRecord) -> float:
 
 
 def log_upgrades(storage: Storage, outdated: Sequence[Comparison]) -> None:
-    """Log a line for each table that is only outdated because nextscale has changed."""
+    """Log a line for each table that is outdated because nextscale has changed."""
+    for table, reason in describe_upgrades(storage, outdated).items():
+        logger.info(f"  {table:<28} is computed again, because {reason}")
+
+
+def describe_upgrades(storage: Storage, comparisons: Sequence[Comparison]) -> dict[str, str]:
+    """Return why an upgrade outdates some tables, and whether it costs requests, by their names."""
+    outdated = [comparison for comparison in comparisons if comparison.is_outdated]
+    reasons = _describe_new_selections(storage, outdated)
     for comparison in outdated:
         table = comparison.table
-        if isinstance(table, PhaseSpec):
-            reason = describe_upgrade(storage, table, comparison.record)
-            if reason:
-                logger.info(f"  {table.table:<28} is computed again, because {reason}")
-
-
-def describe_upgrade(storage: Storage, phase: PhaseSpec, record: TableRecord | None) -> str:
-    """Return how nextscale has changed a phase since its table was stored, or "" if it has not."""
-    if record is None or record.row_spec == phase.row_spec:
-        return ""
-    earlier_operators = {
-        operator["class"]: operator for operator in load_operators(storage, record)
-    }
-    run = next(runs_with_settings(storage, record), {})
-    bundled = list_bundled()
-    has_new_prompts = run.get("bundled_prompts") != digest(*bundled)
-    for operator in describe({"operators": phase.operators, **phase.spec})["operators"]:
-        name = operator["class"]
-        earlier = earlier_operators.get(name)
-        is_custom = ":" in name
-        if earlier is None or is_custom:
+        upgrade = find_upgrade(storage, table, comparison.record)
+        if upgrade is None:
             continue
-        if earlier.get("version") != operator.get("version"):
-            return f"this version of nextscale has changed the operator {name}"
+        reasons[table.table] = f"{UPGRADE} has changed {upgrade.name}"
+        if not isinstance(table, PhaseSpec) or not _asks_model(table):
+            continue
+        if upgrade.is_prompt:
+            costs = "each row with this prompt costs a request"
+        elif comparison.waits_for or upgrade.name.endswith("Probe"):
+            costs = "only samples that are new or shown differently cost a request"
+        else:
+            costs = "it costs no request"
+        reasons[table.table] += f": {costs}"
+    return reasons
 
-        # A text that is no longer among our prompts has made way for one that is.
-        prompts = dict(_list_prompts(operator))
-        for place, earlier_prompt in _list_prompts(earlier) if has_new_prompts else ():
-            if earlier_prompt not in bundled and prompts.get(place) in bundled:
-                return f"this version of nextscale has changed the prompt {bundled[prompts[place]]}"
-    return ""
+
+def _asks_model(phase: PhaseSpec) -> bool:
+    return any(operator.asks_model for operator in phase.operators)
+
+
+def find_upgrade(storage: Storage, table: Table, record: TableRecord | None) -> Upgrade | None:
+    """Return what nextscale has changed in a table since it was stored, or None if nothing."""
+    if record is None or record.row_spec == table.row_spec:
+        return None
+    run = next(runs_with_settings(storage, record), {})
+    spec = getattr(table, "spec", {})
+    if isinstance(table, PhaseSpec):
+        spec = {"operators": table.operators, **spec}
+    present = describe(spec)
+    earlier = run.get("config", {})
+
+    # A text that is no longer among our prompts has made way for one that is.
+    bundled = list_bundled()
+    prompts = dict(_list_prompts(present))
+    has_new_prompts = run.get("bundled_prompts") != digest(*bundled)
+    for place, earlier_prompt in _list_prompts(earlier) if has_new_prompts else ():
+        if earlier_prompt not in bundled and prompts.get(place) in bundled:
+            return Upgrade(f"the prompt {bundled[prompts[place]]}", is_prompt=True)
+
+    earlier_versions = dict(_list_versions(earlier))
+    for name, version in _list_versions(present):
+        if earlier_versions.get(name, version) != version:
+            return Upgrade(f"the operator {name}" if name else "its algorithm")
+    return None
+
+
+def _list_versions(described: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the version of each of our classes in a result of `describe`."""
+    if isinstance(described, dict):
+        name = described.get("class", "")
+        is_users = ":" in str(name) or name == Transform.__name__
+        if "version" in described and not is_users:
+            yield name, described["version"]
+        described = [] if is_users else list(described.values())
+    for value in described if isinstance(described, list) else ():
+        yield from _list_versions(value)
 
 
 def _list_prompts(described: Any, place: str = "") -> Iterator[tuple[str, str]]:

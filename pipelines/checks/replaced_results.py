@@ -37,8 +37,9 @@ from nextscale.operators.vlm.stored_answers import (
 from nextscale.pipelines.checks.expensive_results import (
     MAX_GPU_S,
     MAX_REQUESTS,
+    UPGRADE,
     count_gpu_s,
-    describe_upgrade,
+    find_upgrade,
 )
 from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase import Phase
@@ -84,14 +85,19 @@ def _protect_answers(storage: Storage, phase: Phase) -> None:
 
     # In a cluster, this task keeps the media and the store's indexes away from the driver.
     [(count, is_exact)] = parallel_map(_count_replaced, [(make_job(storage, phase), record)])
-    upgrade = describe_upgrade(storage, phase, record)
-    if count > (0 if upgrade else MAX_REQUESTS):
-        amount = f"{count:,}" if is_exact else f"about {count:,}"
-        raise ConfirmationError(
-            f"{phase.table} would pay again for {amount} answers of a model, because "
-            f"{upgrade or 'their prompts, their model or their media have changed'}",
-            "keep your earlier settings" if upgrade else "undo the change",
-        )
+    upgrade = find_upgrade(storage, phase, record)
+    if count <= (0 if upgrade else MAX_REQUESTS):
+        return
+    amount = f"{count:,}" if is_exact else f"about {count:,}"
+    cause = "their prompts, their model or their media have changed"
+    if upgrade:
+        # A new version of an operator keeps its answers, unless it asks about other images.
+        change = upgrade.name if upgrade.is_prompt else "the frames, crops or sizes that it sees"
+        cause = f"{UPGRADE} has changed {change}"
+    raise ConfirmationError(
+        f"{phase.table} would pay again for {amount} answers of a model, because {cause}",
+        "keep your earlier settings" if upgrade else "undo the change",
+    )
 
 
 def _sample_rows(job: Job) -> _Sample:

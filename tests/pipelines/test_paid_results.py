@@ -10,7 +10,7 @@ import threading
 import time
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -23,13 +23,14 @@ from nextscale.operators.image import probe
 from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.operators.vlm import prompt, shown, stored_answers
 from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, StoredAnswers
 from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.checks import replaced_results
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate as update_tables
 from tests.answers import CountingServer, draw_png, read_answers, write_tar
-from tests.chat_server import answer_trial, chat_server
+from tests.chat_server import MODEL, answer_trial, chat_server, completion
 from tests.pipelines.projects import HASHES, command, conversation, save_recipe, save_rows, select
 from tests.upgrades.write_workspace import write_clip
 
@@ -269,13 +270,14 @@ def test_a_change_of_ours_replaces_no_text_without_a_question(server, monkeypatc
         prompts = shutil.copytree(prompt.PROMPTS, Path("prompts"))
         (prompts / "describe.txt").write_text("Describe the image better.")
         monkeypatch.setattr(prompt, "PROMPTS", prompts)
+        assert "the prompt describe.txt: each row" in command("status", "crawl.yaml")
         assert "nextscale has changed the prompt describe.txt" in curate(server, status=2)
     else:
         monkeypatch.setattr(Caption, "version", Caption.version + 1)
+        reason = "upgrade of nextscale has changed the operator Caption: it costs no request"
+        assert re.search(f"captions/crawl +the {reason}", command("status", "crawl.yaml"))
         assert "3 answers" in curate(server, captions={"temperature": 0.5}, status=2)
-        assert "because this version of nextscale has changed the operator Caption" in curate(
-            server
-        )
+        assert reason in curate(server)
     assert server.take_count() == 0
 
 
@@ -475,6 +477,64 @@ def test_generated_images_survive_outages_estimates_gc_and_takedowns_of_others(s
     generate([*captions, captions[1]], "--yes")  # A repeated prompt asks for another image.
     assert server.take_count() == 1
     assert amount_to_confirm(generate([*captions, captions[1]], model="other", status=2)) == "20"
+
+
+def test_two_sources_with_equal_prompts_get_their_own_images_once(server):
+    Path("prompts").mkdir()
+    pq.write_table(pa.table({"caption": ["A red boat.", "A kite."]}), "prompts/0.parquet")
+    generate = {"operator": server.settings(options={"seed": 1})}
+    sources = [{"name": name, "kind": "parquet", "path": "prompts"} for name in "ab"]
+    for _ in range(2):
+        shutil.rmtree("workspace/samples", ignore_errors=True)
+        command("curate", save_recipe("both", sources=sources, generate=generate))
+        assert select("SELECT count(DISTINCT sha256) FROM results") == [4]
+    assert server.take_count() == 4
+
+
+@pytest.mark.parametrize("key_column", ["id", ""])
+def test_each_candidate_of_an_edit_is_paid_once(server, key_column):
+    def curate_edits(name, num_candidates):
+        row = {"input": "1.png", "text": "Add a kite."}
+        save_rows(f"{name}/edits.jsonl", [row | {"id": id_} for id_ in range(num_candidates)])
+        Path(name, "1.png").write_bytes(draw_png(1))
+        columns = {"images": ["input"], "instruction": "text", "generated": True}
+        source = {"columns": columns, "key_column": key_column}
+        generate = {"operator": server.settings(options={"seed": 1})}
+        command("curate", save_recipe(name, "pairs", source, media="pair", generate=generate))
+        return select(f"SELECT count(DISTINCT sha256) FROM results WHERE dataset = '{name}'")
+
+    with patch.object(GenerateEdits, "_name_draw", return_value=[]):  # This was the key of 0.2.0.
+        assert (curate_edits("earlier", 1), server.take_count()) == ([1], 1)
+    assert (curate_edits("edits", 3), server.take_count()) == ([3], 2)
+    assert (curate_edits("moved", 3), server.take_count()) == ([3], 0)
+
+
+@pytest.mark.parametrize("first", [None, "small"])
+def test_the_model_that_answers_decides_which_answers_are_reused(first):
+    """A gateway lists the alias `captioner`, and answers as the model that is in ``served``."""
+    served = []
+    paid = []
+
+    def respond(request):
+        trial_answer = answer_trial(request)
+        paid.extend([] if trial_answer else served)
+        body = trial_answer or completion(f"The {served[0]} model sees soft patches of colour.")
+        return 200, json.dumps(json.loads(body) | {"model": served[0]}).encode()
+
+    def caption(model, answers_as, status=0):
+        served[:] = [model]
+        operator = {"engine": "openai", "base_url": url, "model": MODEL, "answers_as": answers_as}
+        recipe = save_recipe("crawl", "webdataset", captions={"operator": operator})
+        command("curate", recipe, status=status)
+        return select("SELECT DISTINCT split_part(text, ' ', 2) FROM captions")
+
+    write_tar("crawl/0.tar", range(2))
+    with chat_server(respond, hides_trials=False) as url:
+        assert caption("small", first) == ["small"]
+        caption("small", "large", status=2)
+        assert caption("large", "large") == ["large"]
+        assert caption("small", "small") == ["small"]
+    assert paid == ["small", "small", "large", "large"]
 
 
 def test_a_generated_image_whose_file_is_gone_is_generated_again(server):

@@ -16,6 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
+from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -54,6 +55,9 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
     operator = replace(section.operator, workspace=recipe.storage.path())
     if recipe.blocklist:
         operator = replace(operator, blocklist=recipe.blocklist)
+    if isinstance(operator, GenerateImages):
+        others = tuple(other.name for other in recipe.sources if other.name != source.name)
+        operator = replace(operator, has_key_column=bool(source.key_column), other_sources=others)
     return Phase(
         table=Tables.SAMPLES.of(source.name),
         key="sample_id",

@@ -7,6 +7,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.vlm.answers import to_variant
@@ -118,3 +119,20 @@ def test_each_style_has_its_own_image_size_and_key(settings, sides):
     files = [base64.b64decode(image_urls(item.body())[0].partition(",")[2]) for item in questions]
     assert sorted(Image.open(io.BytesIO(data)).width for data in files) == sorted(sides)
     assert len({question.key for question in questions}) == 3
+
+
+@pytest.mark.parametrize("has_styles", [False, True])
+@pytest.mark.parametrize("addition", ["", " Write in English."])
+def test_a_copy_of_the_prompt_must_state_whether_it_is_a_transcription(addition, has_styles):
+    def find_style(**settings):
+        settings["prompt"] = PAGE.prompt + addition
+        if has_styles:
+            settings = {"styles": (Style(name="page", **settings),)}
+        [style] = Caption(engine="vllm", model="seer", **settings).all_styles
+        return style
+
+    with pytest.raises(ConfigError, match="add `transcription: true`"):
+        find_style()
+    invented = "A letter about the holidays of a family at the lake."
+    assert check(invented, BREAD, style=find_style(transcription=True))["checks"] == ["unread"]
+    assert check(invented, BREAD, style=find_style(transcription=False))["checks"] == []

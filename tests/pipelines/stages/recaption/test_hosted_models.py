@@ -48,7 +48,7 @@ def test_the_advice_for_refused_fields_works_and_no_request_has_others():
     def respond(request):
         requests.append(request)
         if "max_tokens" in request:
-            return 400, b"Unsupported parameter: 'max_tokens'. Use 'max_completion_tokens'."
+            return 400, b"This model takes 'max_completion_tokens', and not 'max_tokens'."
         if request.get("temperature", 1) != 1 or request["max_completion_tokens"] < 16:
             return 400, b"Unsupported value: 'temperature' only supports the default."
         trial_answer = answer_trial(request)
@@ -59,8 +59,9 @@ def test_the_advice_for_refused_fields_works_and_no_request_has_others():
     write_tar("pool/0.tar", range(4))
     rename = {"max_tokens": "max_completion_tokens"}
     with chat_server(respond, hides_trials=False) as url:
-        printed = command("curate", write_recipe(url), status=2)
-        assert "`rename: {max_tokens: max_completion_tokens}`" in printed
+        for extra_body in ({}, {"max_completion_tokens": 300}):
+            printed = command("curate", write_recipe(url, extra_body=extra_body), status=2)
+            assert "`rename: {max_tokens: max_completion_tokens}`" in printed
         printed = command("curate", write_recipe(url, rename=rename), status=2)
         assert "`extra_body: {temperature: null}`" in printed
 
