@@ -60,6 +60,7 @@ _MAX_EPOCHS = 1 << 31
 _NUMBERS_AT_ONCE = 1 << 16  # Pack numbers are computed in chunks of this size, to bound memory.
 
 _SHARDS_IN_STATE = 8  # A state recognises its packs by this many shards.
+_PREFETCH_FACTOR = 2  # By default, a loader requests this many packs from each worker in advance.
 
 # These are the slots of `PackStream._progress`, which a process shares with its loader workers.
 _BASE_EPOCH = 0  # The epoch from the constructor, from `set_epoch` or from a state.
@@ -69,6 +70,7 @@ _FINISHED_GENERATION = 3  # That pass only counts if `set_epoch` has not been ca
 _HAS_WORKERS = 4  # This is 1 if loader workers read the packs.
 _BEGUN_EPOCH = 5  # The epoch of the last pass that has begun.
 _CHOSEN_EPOCH = 6  # The epoch of a `set_epoch` that no pass has followed yet.
+_ENDED_EPOCH = 7  # The last epoch that the loaded state has finished.
 _NONE = -1
 
 _streams: "weakref.WeakSet[PackStream]" = weakref.WeakSet()
@@ -80,7 +82,7 @@ class _Position(NamedTuple):
     epoch: int
     packs_consumed: int  # Packs that all ranks have read in the complete steps of this epoch.
     epoch_size: int  # Number of packs when this epoch began.
-    micro_step: int = 0  # The next micro-step within the current step.
+    micro_step: int = 0  # The next micro-step within the current step, minus a worker's id.
 
 
 class PackStream(IterableDataset[Pack]):
@@ -89,7 +91,7 @@ class PackStream(IterableDataset[Pack]):
     Each pass over the stream or its DataLoader reads the rest of an epoch, and the next pass reads
     the whole next epoch. A pass that stops early does not count, unless loader workers have already
     read its last pack. The next pass then repeats its packs, with a warning, unless you call
-    `set_epoch`.
+    `set_epoch`. A pass over an epoch that has no step left is empty, and also warns.
 
     A copy of the stream, also in another process, has an epoch of its own.
 
@@ -158,7 +160,8 @@ class PackStream(IterableDataset[Pack]):
         self.prefetch = prefetch
         self._start = self._position = _Position(epoch, packs_consumed, epoch_size)
         self._num_passes = 0
-        self._slots: Any = np.array([epoch, 0, 0, _NONE, 0, _NONE, _NONE])
+        self._is_resumed = False  # Whether a loader worker has loaded a state for its next pass.
+        self._slots: Any = np.array([epoch, 0, 0, _NONE, 0, _NONE, _NONE, _NONE])
         self._owner_pid: int | None = None
         _register(self)
 
@@ -268,7 +271,8 @@ class PackStream(IterableDataset[Pack]):
     def set_epoch(self, epoch: int) -> None:
         """Let the next pass read this epoch, also in persistent loader workers.
 
-        The stream's first epoch still starts at ``packs_consumed``.
+        The stream's first epoch still starts at ``packs_consumed``, and the epochs that a loaded
+        state has finished stay empty.
 
         Raises:
             ValueError: The epoch is negative, or Accelerate would divide a rank's packs again.
@@ -308,6 +312,8 @@ class PackStream(IterableDataset[Pack]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Start the next pass at the position that `state_dict` returned.
 
+        If the state is between two epochs, `set_epoch` may choose either of them.
+
         Raises:
             ValueError: The state has other packs, another seed, or another number of ranks or
                 micro-steps, or `set_epoch` has just chosen another epoch.
@@ -328,11 +334,18 @@ class PackStream(IterableDataset[Pack]):
         saved_hashes = position.pop("shards", "").split(" ")  # States of version 0.1 have none.
         start = _Position(**position)
         self._check_same_packs(saved_hashes, start)
-        self._check_chosen_epoch(start)
-        self._start = self._position = start
-        self._progress[_BASE_EPOCH] = start.epoch
-        self._progress[_FINISHED_GENERATION] = _NONE
-        self._progress[_BEGUN_EPOCH] = _NONE
+        start = self._position = self._move_to_chosen_epoch(start)
+        self._is_resumed = get_worker_info() is not None
+        if not self._is_resumed:  # A worker's position depends on its turn in this one pass.
+            self._start = start
+        # A loader restores its seed, and may draw it again. The pass keys must still differ.
+        self._num_passes += 1
+        if self._has_last_pack(start):  # Other workers cannot know whether the epoch has ended.
+            self._progress[_BASE_EPOCH] = start.epoch
+            self._progress[_FINISHED_GENERATION] = _NONE
+            self._progress[_BEGUN_EPOCH] = _NONE
+            has_ended = self._is_at_end(start)
+            self._progress[_ENDED_EPOCH] = start.epoch if has_ended else start.epoch - 1
 
     @cached_property
     def _shard_hashes(self) -> list[str]:
@@ -349,17 +362,22 @@ class PackStream(IterableDataset[Pack]):
                 "open its packs, or load no state to start again"
             )
 
-    def _check_chosen_epoch(self, start: _Position) -> None:
-        """Raise ValueError if a state would undo `set_epoch`.
+    def _move_to_chosen_epoch(self, start: _Position) -> _Position:
+        """Return a state's position in the epoch of `set_epoch`, or raise ValueError.
 
         StatefulDataLoader only loads its state when a pass begins, which is after `set_epoch`.
         """
         chosen = int(self._progress[_CHOSEN_EPOCH])
-        worker = get_worker_info()
-        num_left = self._count_steps(start.packs_consumed) * self.micro_steps - start.micro_step
-        has_finished = num_left <= (0 if worker is None else worker.id)
-        if chosen in (_NONE, start.epoch) or (has_finished and chosen == start.epoch + 1):
-            return
+        num_packs = self.packs.num_packs
+        if chosen in (_NONE, start.epoch):
+            return start
+        if chosen == start.epoch + 1 and self._is_at_end(start, start.epoch_size):
+            # The loader continues with the worker after the one that has yielded the last pack.
+            worker_id, num_workers = _find_worker()
+            turn = -self._count_remaining(start, start.epoch_size) % num_workers
+            return _Position(chosen, 0, num_packs, micro_step=turn - worker_id)
+        if chosen == start.epoch - 1 and _is_at_beginning(start):
+            return _Position(chosen, packs_consumed=num_packs, epoch_size=num_packs)
         raise ValueError(
             f"the state continues epoch {start.epoch}, but `set_epoch` has chosen {chosen}: save "
             "your loop's epoch with the state, and load no state to start a new epoch"
@@ -403,6 +421,22 @@ class PackStream(IterableDataset[Pack]):
         """Return the number of complete steps that remain in an epoch after ``packs_consumed``."""
         return max(0, self.packs.num_packs - packs_consumed) // self.packs_per_step
 
+    def _count_remaining(self, position: _Position, num_packs: int | None = None) -> int:
+        """Return the micro-steps from this worker's next one to the end, or 0 or less after it."""
+        num_unread = (num_packs or self.packs.num_packs) - position.packs_consumed
+        worker_id, _ = _find_worker()
+        num_micro_steps = num_unread // self.packs_per_step * self.micro_steps
+        return num_micro_steps - position.micro_step - worker_id
+
+    def _is_at_end(self, position: _Position, num_packs: int | None = None) -> bool:
+        """Return whether this process has no pack left in the epoch."""
+        return self._count_remaining(position, num_packs) <= 0
+
+    def _has_last_pack(self, position: _Position) -> bool:
+        """Return whether the rank's last pack of the epoch belongs to this process."""
+        _, num_workers = _find_worker()
+        return (self._count_remaining(position) - 1) % num_workers == 0
+
     def _find_start(self, pass_key: int = 0) -> _Position:
         """Return the position at which a pass (one iteration over the stream) starts.
 
@@ -416,9 +450,12 @@ class PackStream(IterableDataset[Pack]):
             finished_pass, epoch = divmod(int(progress[_FINISHED]), _MAX_EPOCHS)
             if finished_pass == pass_key:
                 epoch -= 1  # A faster worker has finished this pass, and advanced the epoch.
+        num_packs = self.packs.num_packs
+        if epoch <= progress[_ENDED_EPOCH]:
+            return _Position(epoch, packs_consumed=num_packs, epoch_size=num_packs)
         if epoch == self._start.epoch:
             return self._start
-        return _Position(epoch, packs_consumed=0, epoch_size=self.packs.num_packs)
+        return _Position(epoch, packs_consumed=0, epoch_size=num_packs)
 
     def __iter__(self) -> Iterator[Pack]:
         """Return the packs of this rank, or of this loader worker, up to the end of the epoch."""
@@ -430,70 +467,116 @@ class PackStream(IterableDataset[Pack]):
         # it, a worker that starts late detects that another has already advanced the epoch.
         self._num_passes += 1
         pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
-        # A loader may save the state of a worker that has not yielded a pack of this pass yet.
-        self._position = self._find_start(pass_key)
-        return self._read_pass(pass_key)
-
-    def _read_pass(self, pass_key: int) -> Iterator[Pack]:
-        """Yield the packs of `__iter__`, and advance the epoch with the last one."""
-        worker = get_worker_info()
-        worker_id = 0
-        num_workers = 1
-        packs = self.packs
         if worker is not None:
-            # The loader takes packs from its W workers in turn, so each yields every W-th pack.
-            worker_id = worker.id
-            num_workers = worker.num_workers
-            # A forked worker cannot share the storage client of its parent.
-            packs = replace(packs, storage=Storage(packs.storage.root))
-        self._progress[_HAS_WORKERS] = worker is not None
+            return self._start_worker(pass_key)
+        self._position = self._find_start(pass_key)
+        return self._read_without_workers(pass_key)
 
+    def _read_without_workers(self, pass_key: int) -> Iterator[Pack]:
+        """Yield the packs of `__iter__`, and advance the epoch after the last one."""
         pass_number = self._num_passes
         generation = int(self._progress[_GENERATION])
         start = self._position = self._find_start(pass_key)
-        if worker_id == 0:
-            self._begin_pass(start.epoch)
-        num_micro_steps = self._count_steps(start.packs_consumed) * self.micro_steps
-        last_micro_step = start.micro_step - 1
-        worker_micro_steps = range(start.micro_step + worker_id, num_micro_steps, num_workers)
-        pack_numbers = self._numbers_at(start, worker_micro_steps)
+        self._begin_pass(start.epoch)
+        self._warn_if_empty(start)
+        is_exiting = sys.is_finalizing  # When Python exits, it clears this module's names.
+        try:
+            yield from self._read_packs(self.packs, start)
+        finally:  # The epoch also ends if the caller stops right after the last pack.
+            # An abandoned pass may only be closed after `set_epoch`, or during the next pass.
+            is_current = not is_exiting() and generation == self._progress[_GENERATION]
+            if is_current and pass_number == self._num_passes and self._is_at_end(self._position):
+                self._position = _Position(start.epoch + 1, 0, self.packs.num_packs)
+                self._finish_pass(start.epoch, pass_key, generation)
+
+    def _start_worker(self, pass_key: int) -> Iterator[Pack]:
+        """Return a loader worker's packs. The worker with the last pack advances the epoch."""
+        worker_id, num_workers = _find_worker()
+        generation = int(self._progress[_GENERATION])
+        is_resumed = self._is_resumed
+        self._is_resumed = False
+        # A loader may save the state of a worker that has not yielded a pack of this pass yet.
+        start = self._position = self._position if is_resumed else self._find_start(pass_key)
+        self._warn_if_empty(start)
+
+        # If its state is from after a loop, StatefulDataLoader discards this pass and starts
+        # another. Workers cannot detect that, so prefetching alone must not end a chosen epoch.
+        may_be_discarded = is_resumed and (_is_at_beginning(start) or self._is_at_end(start))
+        is_short = self._count_remaining(start) <= _PREFETCH_FACTOR * num_workers
+        keeps_epoch = may_be_discarded and is_short and self._progress[_CHOSEN_EPOCH] != _NONE
+        ends_epoch = self._has_last_pack(start) and not keeps_epoch
+
+        def finish_at_end() -> None:
+            if ends_epoch and self._is_at_end(self._position):
+                self._finish_pass(start.epoch, pass_key, generation)
+
+        def read() -> Iterator[Pack]:
+            if worker_id == 0:
+                self._begin_pass(start.epoch, is_recorded=not may_be_discarded)
+            # A forked worker cannot share the storage client of its parent.
+            packs = replace(self.packs, storage=Storage(self.packs.storage.root))
+            for pack in self._read_packs(packs, start):
+                finish_at_end()  # A worker may only get here again when the next pass has begun.
+                yield pack
+
+        finish_at_end()  # An empty pass must end before the loader starts the next one.
+        return read()
+
+    def _read_packs(self, packs: Packs, start: _Position) -> Iterator[Pack]:
+        """Yield this process's packs from ``start`` to the end of the epoch."""
+        # The loader takes packs from its W workers in turn, so each yields every W-th pack.
+        worker_id, num_workers = _find_worker()
+        first = start.micro_step + worker_id
+        micro_steps = range(first, first + self._count_remaining(start), num_workers)
+        pack_numbers = self._numbers_at(start, micro_steps)
         loaded = read_ahead(packs, pack_numbers, self.prefetch, self.on_error)
         # After epoch 0, `exchange_prompts` redraws which documents lack their prompt. A pack may
         # then grow, but only to the longest pack's token count, which is known to fit in memory.
         max_tokens = packs.longest()[1] if start.epoch else 0
+        for current, pack in zip(micro_steps, loaded, strict=True):
+            # Record the position at which all workers have yielded as many packs as this one.
+            steps, micro_step = divmod(current - worker_id + num_workers, self.micro_steps)
+            consumed = start.packs_consumed + steps * self.packs_per_step
+            self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
+            yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
 
-        def finish() -> None:
-            self._progress[_FINISHED] = pass_key * _MAX_EPOCHS + start.epoch + 1
-            self._progress[_FINISHED_GENERATION] = generation
-
-        is_exiting = sys.is_finalizing  # When Python exits, it clears this module's names.
-        try:
-            for last_micro_step, pack in zip(worker_micro_steps, loaded, strict=True):
-                # Record the position at which all workers have yielded as many packs as this one.
-                num_read = last_micro_step - worker_id + num_workers
-                steps, micro_step = divmod(num_read, self.micro_steps)
-                consumed = start.packs_consumed + steps * self.packs_per_step
-                self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
-                if worker is not None and last_micro_step == num_micro_steps - 1:
-                    finish()  # A worker may only get here again when the next pass has begun.
-                yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
-        finally:  # The epoch also ends if the caller stops right after the last pack.
-            # An abandoned pass may only be closed after `set_epoch`, or during the next pass.
-            is_current = not is_exiting() and generation == self._progress[_GENERATION]
-            is_current = is_current and pass_number == self._num_passes
-            if last_micro_step >= num_micro_steps - 1 and is_current:
-                self._position = _Position(start.epoch + 1, 0, packs.num_packs)
-                finish()
-
-    def _begin_pass(self, epoch: int) -> None:
+    def _begin_pass(self, epoch: int, *, is_recorded: bool = True) -> None:
         """Record that a pass over an epoch begins, and warn if the last one has not finished it."""
-        if self._progress[_BEGUN_EPOCH] == epoch and self.rank == 0:
+        if is_recorded and self._progress[_BEGUN_EPOCH] == epoch and self.rank == 0:
             logger.warning(
                 f"epoch {epoch} starts again with the same packs, because the last pass stopped "
                 "early: call `stream.set_epoch(epoch)` before each pass"
             )
-        self._progress[_BEGUN_EPOCH] = epoch
+        if is_recorded:
+            self._progress[_BEGUN_EPOCH] = epoch
         self._progress[_CHOSEN_EPOCH] = _NONE
+        self._progress[_HAS_WORKERS] = get_worker_info() is not None
+
+    def _warn_if_empty(self, start: _Position) -> None:
+        """Warn once for each rank if a pass has no pack."""
+        if self._has_last_pack(start) and self._is_at_end(start):
+            logger.warning(
+                f"the stream resumes after the last step of epoch {start.epoch}, so a pass over "
+                f"that epoch is empty: if your loop is already in epoch {start.epoch + 1}, call "
+                "`stream.set_epoch(epoch)` before each pass"
+            )
+
+    def _finish_pass(self, epoch: int, pass_key: int, generation: int) -> None:
+        """Let the next pass read the following epoch, unless `set_epoch` has been called since."""
+        self._progress[_FINISHED] = pass_key * _MAX_EPOCHS + epoch + 1
+        self._progress[_FINISHED_GENERATION] = generation
+
+
+def _find_worker() -> tuple[int, int]:
+    """Return this loader worker's id and the number of workers, or (0, 1) outside of a worker."""
+    worker = get_worker_info()
+    return (0, 1) if worker is None else (worker.id, worker.num_workers)
+
+
+def _is_at_beginning(position: _Position) -> bool:
+    """Return whether this process has not read a pack of the epoch yet."""
+    worker_id, num_workers = _find_worker()
+    return position.packs_consumed == 0 and position.micro_step + worker_id < num_workers
 
 
 def _register(stream: PackStream) -> None:

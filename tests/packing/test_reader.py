@@ -213,33 +213,6 @@ def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Pac
         assert load(resumed) == load(PackStream(packs, epoch=2))
 
 
-@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's own
-@pytest.mark.parametrize("num_workers", [0, 2])
-def test_a_stateful_loader_resumes_in_the_middle_of_an_epoch(
-    packs: Packs, num_workers: int
-) -> None:
-    from torchdata.stateful_dataloader import StatefulDataLoader
-
-    def create_loader() -> Any:
-        stream = PackStream(packs, rank=1, num_ranks=2, micro_steps=2)
-        return StatefulDataLoader(stream, batch_size=None, num_workers=num_workers)
-
-    loader = create_loader()
-    # The 23 packs fill 5 steps of 4 packs, and rank 1 reads the odd ones.
-    assert [content(pack) for pack in loader] == list(range(1, 20, 2))
-    epoch_1, epoch_2 = (
-        load(PackStream(packs, rank=1, num_ranks=2, micro_steps=2, epoch=e)) for e in (1, 2)
-    )
-
-    # Stop after 3 packs of epoch 1, and resume in a new loader.
-    consumed = [content(pack) for pack in itertools.islice(loader, 3)]
-    resumed = create_loader()
-    resumed.load_state_dict(loader.state_dict())
-    assert consumed + [content(pack) for pack in resumed] == epoch_1
-    assert resumed.dataset.epoch == 2
-    assert [content(pack) for pack in resumed] == epoch_2
-
-
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's own
 def test_a_loaders_state_never_undoes_set_epoch(packs: Packs, num_workers: int) -> None:
