@@ -12,7 +12,7 @@ import nextscale
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary
 from nextscale.infra.sequence.schedules import square
 from nextscale.packing.packs import Pack
-from tests.packing.guide_examples import read_example
+from tests.packing.guide_examples import create_guide_model
 from tests.packing.random_packs import NUM_CODES, TEXT_SIZE, write_random_packs
 
 transformers = pytest.importorskip("transformers")
@@ -161,12 +161,6 @@ def _language_model(family: str, **options):
     return transformers.AutoModelForCausalLM.from_config(config, **options)
 
 
-def _model_of_the_guide(language_model, packs: nextscale.Packs) -> torch.nn.Module:
-    guide = {}
-    exec(read_example("class PackModel"), guide)  # The code comes from our own documentation.
-    return guide["PackModel"](language_model, packs)
-
-
 @pytest.mark.parametrize("family", ["Llama", "Qwen2", "Qwen3"])
 def test_the_model_of_the_guide_keeps_the_language_models_loss_on_text(tmp_path, family):
     packs = write_random_packs(tmp_path, "latent", num_packs=1)
@@ -175,7 +169,7 @@ def test_the_model_of_the_guide_keeps_the_language_models_loss_on_text(tmp_path,
     ids = torch.arange(40)[None]
     expected = language_model(ids, labels=ids).loss
 
-    model = _model_of_the_guide(language_model, packs)
+    model = create_guide_model(packs, language_model)
     sequence = nextscale.layout([[Text(ids[0].numpy())]], packs.metadata.vocabulary)
     torch.testing.assert_close(model(nextscale.sequence_tensors(sequence, 0.9)), expected)
     # The language model still works with ordinary positions.
@@ -188,7 +182,7 @@ def test_the_model_of_the_guide_trains_on_each_kind_of_codes(tmp_path, kind, pre
     packs = write_random_packs(tmp_path, kind, num_packs=1)
     vocabulary = packs.metadata.vocabulary
     dtype = torch.bfloat16 if precision == "bf16" else torch.float32
-    model = _model_of_the_guide(_language_model("Qwen3", dtype=dtype), packs)
+    model = create_guide_model(packs, _language_model("Qwen3", dtype=dtype))
 
     def compute_loss(pack: nextscale.PackTensors) -> torch.Tensor:
         with torch.autocast("cpu", torch.bfloat16, enabled=precision == "autocast"):

@@ -133,6 +133,7 @@ def test_ray_reads_a_shard(tmp_path: Path, ray_session: None) -> None:
         assert np.array_equal(sample["text.npy"], np.concatenate(texts))
         ids = [document["doc_id"] for document in sample["layout.json"]["documents"]]
         assert ids == [document.doc_id for document in documents]
+        assert [document.doc_id for document in decode_documents(sample)] == ids
 
 
 def test_an_empty_pack_and_an_empty_shard_are_read_back() -> None:
