@@ -138,10 +138,7 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
         where = _dotted_key(place, name)
         if name in tree:
             values[name] = convert(tree[name], hints[name], where)
-            # In built-in classes, sizes and limits such as `max_x` or `x_s` must not be negative.
-            is_size = NON_NEGATIVE_FIELD.fullmatch(name) and isinstance(values[name], int | float)
-            if is_size and not values[name] >= 0 and cls.__module__.startswith("nextscale."):
-                raise ConfigError(f"`{where}` is {values[name]}: use at least 0")
+            _check_size(cls, name, values[name], where)
         elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             raise ConfigError(f"`{where}` is missing: add it to the recipe")
 
@@ -149,6 +146,13 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
         return cls(**values)
     except ValueError as error:  # `__post_init__` does not know the section's key, so add it.
         raise ConfigError(f"`{place}`: {error}" if place else str(error)) from None
+
+
+def _check_size(cls: type, name: str, value: object, where: str) -> None:
+    """Raise ConfigError if a built-in class has a negative size, such as `max_x` or `x_s`."""
+    is_size = NON_NEGATIVE_FIELD.fullmatch(name) and cls.__module__.startswith("nextscale.")
+    if is_size and isinstance(value, int | float) and not value >= 0:
+        raise ConfigError(f"`{where}` is {value}: use at least 0")
 
 
 def _suggest_key(cls: type, key: str, place: str) -> str:
@@ -276,7 +280,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
 
     if dataclasses.is_dataclass(hint):
         if isinstance(hint, type) and isinstance(value, hint):  # A Python caller has created it.
-            _check_choices(value, where)
+            check_fields(value, where)
             return value
         if not isinstance(value, Mapping):
             raise _wrong_value(where, value, "expected a section of `key: value` lines")
@@ -342,30 +346,47 @@ def _convert_scalar(value: Any, hint: Any, where: str) -> Any:
     return str(value) if isinstance(value, YamlString) else value
 
 
-def _check_choices(section: Any, where: str) -> None:
-    """Check the Literal fields of a built-in dataclass that was created in Python, recursively.
+def check_fields(section: Any, where: str = "") -> None:
+    """Check a built-in dataclass that was created in Python like a recipe's section, recursively.
 
-    Raises ConfigError if a value is not among the allowed choices.
+    Raises ConfigError if a scalar, a choice or a list of names is invalid. Other fields may contain
+    objects that no recipe can express.
     """
-    if not type(section).__module__.startswith("nextscale."):
+    class_ = type(section)
+    if not (class_.__module__.startswith("nextscale.") and dataclasses.is_dataclass(class_)):
         return
 
-    hints = field_types(type(section), with_annotations=False)
-    for field in dataclasses.fields(section):
+    hints = field_types(class_, with_annotations=False)
+    for field in dataclasses.fields(class_):
         value = getattr(section, field.name)
         place = _dotted_key(where, field.name)
-        if typing.get_origin(hints[field.name]) is typing.Literal:
-            convert(value, hints[field.name], place)  # This raises for an invalid choice.
-        items = value if isinstance(value, tuple) else (value,)
-        for item in items:
-            if dataclasses.is_dataclass(item):
-                _check_choices(item, place)
+        if isinstance(value, os.PathLike):
+            value = os.fspath(value)
+        if getattr(value, "shape", None) == ():  # This is a scalar of NumPy.
+            value = value.item()
+        if _is_plain(hints[field.name]):
+            converted = convert(value, hints[field.name], place)
+            # `convert` parses a number in a string, but the object would keep the string.
+            if isinstance(value, str) and not isinstance(converted, str):
+                raise _wrong_value(place, value, "expected a number")
+            _check_size(class_, field.name, value, place)
+        for item in value if isinstance(value, tuple) else (value,):
+            check_fields(item, place)
+
+
+def _is_plain(hint: Any) -> bool:
+    """Return whether a type is a scalar, a choice or a list of names, which may be optional."""
+    if typing.get_origin(hint) in (types.UnionType, typing.Union):
+        return all(map(_is_plain, typing.get_args(hint)))
+    is_choice = typing.get_origin(hint) is typing.Literal
+    return is_choice or hint in (int, float, bool, str, type(None), tuple[str, ...])
 
 
 def _build_plugin(value: Any, plugin: Plugin, where: str) -> Any:
     """Create the plugin that a recipe names, as in ``clarity`` or ``{use: clarity, ...}``."""
     if hasattr(value, plugin.method) and not isinstance(value, type):
-        return plugin.complete(value)  # A Python caller has already created the object.
+        check_fields(value, where)  # A Python caller has already created the object.
+        return plugin.complete(value)
     parameters = {"use": value} if isinstance(value, str) else value
     if not isinstance(parameters, Mapping) or not isinstance(parameters.get("use"), str):
         raise _wrong_value(where, value, "expected a name, or `use: name` and parameters")

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.config import check_range, convert
+from nextscale.infra.config import check_fields, check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.networks.batch_threads import map_batches
@@ -131,6 +131,7 @@ class ExtractCodes(Operator):
     device: str = "auto"  # Device of the encoder: cpu, cuda, cuda:N, or auto to prefer a GPU.
 
     def __post_init__(self) -> None:
+        check_fields(self)
         object.__setattr__(self, "tokenizer", convert(self.tokenizer, NamedTokenizer, "tokenizer"))
         # The other attributes are checked later, because they need the tokenizer's weights.
         check_attributes(self.tokenizer, ("schedules", "bitwise"))
