@@ -3,6 +3,7 @@
 These checks read no files.
 """
 
+from collections.abc import Collection
 from functools import singledispatch
 
 import pyarrow as pa
@@ -93,7 +94,7 @@ def check_scores(recipe: Recipe) -> pa.Schema:
         ConfigError: If any of them is invalid, for example because it names an unknown column.
     """
     _check_blocklist(recipe)
-    _check_operators(recipe)
+    check_operators(recipe)
 
     # A gate may only use the columns of earlier groups.
     schemas: list[pa.Schema] = []
@@ -120,8 +121,7 @@ def _check_blocklist(recipe: Recipe) -> None:
     """Raise ConfigError if the blocklist is empty, misplaced, or unsupported for the modality."""
     if recipe.blocklist:
         recipe.require_modality("`blocklist`", "image", "pair", "web", "conversation")
-        if not recipe.blocklist.paths:
-            raise ConfigError(f"`blocklist` has no list: set one of {', '.join(KINDS)} to a file")
+        require_lists(recipe.blocklist)
 
     for group in recipe.scores:
         if any(isinstance(operator, Blocklist) for operator in group.operators):
@@ -133,8 +133,17 @@ def _check_blocklist(recipe: Recipe) -> None:
             raise ConfigError(f"score group `{STAGE}` has the table of `blocklist`: rename it")
 
 
-def _check_operators(recipe: Recipe) -> None:
-    """Raise ConfigError if a score operator reads a missing column or writes an existing one."""
+def require_lists(blocklist: Blocklist) -> None:
+    """Raise ConfigError if a blocklist would block nothing."""
+    if not blocklist.paths:
+        raise ConfigError(f"`blocklist` has no list: set one of {', '.join(KINDS)} to a file")
+
+
+def check_operators(recipe: Recipe, other_columns: Collection[str] = ()) -> None:
+    """Raise ConfigError if a score operator reads a missing column or writes an existing one.
+
+    ``other_columns`` are available besides those of the samples.
+    """
     reserved = (*SAMPLES.names, CONTENT_HASHES.name)
     writer_by_column = dict.fromkeys(reserved, "the index of the source")
     for group in recipe.scores:
@@ -145,7 +154,7 @@ def _check_operators(recipe: Recipe) -> None:
         # A group either reads the stored columns of earlier groups, or opens the media files.
         reads_stored = recipe.reads_stored(group)
         available = writer_by_column if reads_stored else (*SAMPLES.names, *recipe.media_columns)
-        check_reads(place, available, operators)
+        check_reads(place, (*available, *other_columns), operators)
 
         # A group that opens media starts with a decoder. If the recipe does not list it, its
         # columns are registered without the check below, because several groups may write them.

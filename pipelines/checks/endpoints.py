@@ -31,15 +31,20 @@ Client = RequestParameters | GenerateImages
 def check_endpoints(storage: Storage, outdated: Sequence[Comparison]) -> None:
     """Try the servers that the outdated tables need from this machine. Raises ConfigError."""
     for table, operator in _list_clients(outdated):
-        with prefix_errors(table):
-            if isinstance(operator, RequestParameters) and operator.engine == "vllm":
-                check_vllm(operator)  # An engine gets its trial when it has started.
-                continue
-            with announce_if_slow(f"trying the server for {table}"):
-                if isinstance(operator, GenerateImages):
-                    operator.try_servers()
-                else:
-                    try_servers(operator, has_answered=bool(storage.names(ANSWERS)))
+        try_client(table, operator, storage)
+
+
+def try_client(place: str, operator: Client, workspace: Storage | None) -> None:
+    """Try an operator's servers from this machine. A ConfigError starts with ``place``."""
+    with prefix_errors(place):
+        if isinstance(operator, RequestParameters) and operator.engine == "vllm":
+            check_vllm(operator)  # An engine gets its trial when it has started.
+            return
+        with announce_if_slow(f"trying the server for {place}"):
+            if isinstance(operator, GenerateImages):
+                operator.try_servers()
+            else:
+                try_servers(operator, has_answered=bool(workspace and workspace.names(ANSWERS)))
 
 
 def check_cluster(outdated: Sequence[Comparison]) -> None:
@@ -48,13 +53,18 @@ def check_cluster(outdated: Sequence[Comparison]) -> None:
         if isinstance(operator, RequestParameters) and operator.engine == "vllm":
             require_engines(table, operator)
         elif uses_ray():
-            from nextscale.infra.cluster import run_on_other_nodes
+            try_other_nodes(table, operator)
 
-            with prefix_errors(table):
-                if isinstance(operator, GenerateImages):
-                    run_on_other_nodes(partial(operator.try_servers, is_other_node=True))
-                else:
-                    run_on_other_nodes(partial(reach_servers, operator))
+
+def try_other_nodes(place: str, operator: Client) -> None:
+    """Raise a ConfigError that starts with ``place`` if a node cannot reach a server."""
+    from nextscale.infra.cluster import run_on_other_nodes
+
+    with prefix_errors(place):
+        if isinstance(operator, GenerateImages):
+            run_on_other_nodes(partial(operator.try_servers, is_other_node=True))
+        elif operator.sends_requests:
+            run_on_other_nodes(partial(reach_servers, operator))
 
 
 def prepare_models(outdated: Sequence[Comparison]) -> None:
@@ -92,19 +102,25 @@ def _list_clients(outdated: Sequence[Comparison]) -> Iterator[tuple[str, Client]
     for comparison in outdated:
         phase = comparison.table
         for listed in phase.operators if isinstance(phase, PhaseSpec) else ():
-            operator = listed.operator if isinstance(listed, FrameScores) else listed
-            asks_model = isinstance(operator, RequestParameters) and operator.asks_server
-            if operator in seen or not (asks_model or isinstance(operator, GenerateImages)):
-                continue
-            assert isinstance(operator, Client)
-            if (
-                operator is not listed
-                and isinstance(operator, RequestParameters)
-                and operator.engine == "vllm"
-            ):
-                raise ConfigError(
-                    f"{phase.table}: a judge of single frames cannot use `engine: vllm`: run "
-                    "`vllm serve`, and use the engine openai"
-                )
-            seen.append(operator)
-            yield phase.table, operator
+            operator = find_client(phase.table, listed)
+            if operator is not None and operator not in seen:
+                seen.append(operator)
+                yield phase.table, operator
+
+
+def find_client(place: str, listed: Operator) -> Client | None:
+    """Return an operator, or the one that it runs on each frame, if that will ask a server.
+
+    Raises ConfigError if it cannot use its engine.
+    """
+    operator = listed.operator if isinstance(listed, FrameScores) else listed
+    if isinstance(operator, GenerateImages):
+        return operator
+    if not (isinstance(operator, RequestParameters) and operator.asks_server):
+        return None
+    if operator is not listed and operator.engine == "vllm":
+        raise ConfigError(
+            f"{place}: a judge of single frames cannot use `engine: vllm`: run `vllm serve`, and "
+            "use the engine openai"
+        )
+    return operator

@@ -1,7 +1,6 @@
 """Check the model weights, the workspace and the first samples of each source."""
 
-import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import singledispatch
 
 from nextscale.infra.errors import ConfigError
@@ -9,6 +8,7 @@ from nextscale.infra.store.providers import provider_of
 from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.record_format import read_workspace_format
 from nextscale.operators.encoders import with_encoders
+from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
@@ -16,7 +16,12 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.annotations import first_notes
-from nextscale.pipelines.sources.first_samples import check_samples, first_media, samples_to_check
+from nextscale.pipelines.sources.first_samples import (
+    check_samples,
+    first_media,
+    list_fields,
+    samples_to_check,
+)
 from nextscale.pipelines.sources.index import Listings, list_sources
 from nextscale.pipelines.sources.joined_values import ALT_TEXT, JOINED_CAPTION
 from nextscale.pipelines.sources.selection import warn_once
@@ -43,7 +48,7 @@ def _check_image_inputs(recipe: ImageRecipe) -> Listings:
         recipe,
         with_encoders(caption_scorers(recipe)),
         needs_captions=reads_given_captions(recipe),
-        shows_faces=not (recipe.documents.blur_boxes or recipe.documents.transforms),
+        shows_faces=not recipe.documents.operator.changes_pixels,
     )
     _check_metadata_fields(recipe, listings)
     return listings
@@ -112,38 +117,49 @@ def _check_metadata_fields(recipe: ImageRecipe, listings: Listings) -> None:
 
     If only some sources lack the field with the boxes to blur, log a warning.
     """
-    boxes = recipe.documents.blur_boxes
-    # Text templates refer to metadata as `metadata.NAME`.
-    required = {name.split(".")[1] for name in recipe.documents.operator.text_fields if "." in name}
-    if boxes:
-        required.add(boxes)
-    if not required:
+    document = recipe.documents.operator
+    boxes = document.blur_boxes
+    if not required_fields(document):
         return
 
     fields_by_source = {
         source.name: _field_names(source, listings[source.name]) for source in recipe.sources
     }
     known = {name for fields in fields_by_source.values() for name in fields}
-    missing = required - known
-    if missing:
-        name = min(missing)
-        place = "documents.blur_boxes" if name == boxes else "documents"
-        raise ConfigError(
-            f"{place}: the first samples have no `metadata.{name}`: choose one of "
-            f"{', '.join(sorted(known)) or '(they have no metadata)'}"
-        )
+    for name in required_fields(document):
+        problem = describe_missing_field(document, name, known)
+        if problem:
+            raise ConfigError(problem)
 
     for source_name, fields in fields_by_source.items():
         if boxes and boxes not in fields:
             warn_once(f"  source `{source_name}`: the first samples have no `{boxes}` to blur")
 
 
+def required_fields(document: ImageText) -> list[str]:
+    """Return the fields of the metadata that documents insert or blur."""
+    # Text templates refer to metadata as `metadata.NAME`.
+    names = {name.split(".")[1] for name in document.text_fields if "." in name}
+    if document.blur_boxes:
+        names.add(document.blur_boxes)
+    return sorted(names)
+
+
+def describe_missing_field(document: ImageText, name: str, known: Collection[str]) -> str | None:
+    """Return a message with a fix unless a required field is among the ``known`` ones."""
+    if name in known:
+        return None
+    place = "documents.blur_boxes" if name == document.blur_boxes else "documents"
+    return (
+        f"{place}: the first samples have no `metadata.{name}`: choose one of "
+        f"{', '.join(sorted(known)) or '(they have no metadata)'}"
+    )
+
+
 def _field_names(source: Source, entries: list[SourceEntry]) -> set[str]:
     """Return the names of the metadata fields that a source's first samples and rows provide."""
     notes = list(first_notes(source, entries))
-    names: set[str] = set()
-    for row in (*samples_to_check(source, entries), *notes):
-        names.update(json.loads(row.get("metadata") or "{}"))
+    names = list_fields(row.get("metadata") for row in (*samples_to_check(source, entries), *notes))
     for settings in source.annotations if any(note["caption"] for note in notes) else ():
         names.add(ALT_TEXT if settings.caption_column else JOINED_CAPTION)
     return names

@@ -269,14 +269,14 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
             [(metadata[NUM_WAIVED],)] = con.execute(query).fetchall()
 
     if config.balance:
-        _note_missing_topics(config.balance, metadata["topic_rows"], table)
+        note_missing_topics(config.balance, metadata["topic_rows"], table)
     record = TableRecord(
         table, decision.fingerprint, decision.row_spec, "sample_id", written, metadata
     )
     return finish(storage, record, decision.spec, decision.inputs, started_s)
 
 
-def _note_missing_topics(settings: Balance, topics: Collection[str], table: str) -> None:
+def note_missing_topics(settings: Balance, topics: Collection[str], table: str) -> None:
     """Log the topics that the settings name, but that no counted row has."""
     is_selection = Tables.COMPONENT_DECISIONS.includes(table)
     if not topics and not is_selection:

@@ -12,6 +12,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.blurred_boxes import FACES
+from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.archives import split_archives
@@ -29,6 +30,7 @@ from nextscale.pipelines.sources.source import Source, SourceEntry
 CHECKED_SAMPLES = 1_000
 READ_SAMPLES = 8  # Samples are read in batches of this size until one is readable.
 NOTED_SAMPLES = 64  # This many samples are searched for unused fields.
+VISIBLE_FACES = f"the faces in `{FACES}` stay visible: to blur them"
 # The messages of these error types need no further advice.
 _SELF_EXPLANATORY_ERRORS = (
     "bad_sidecar",
@@ -96,8 +98,7 @@ def check_samples(
     if note:
         warn_once(f"  source `{source.name}`: {note}")
     if shows_faces and has_faces(samples):
-        fix = f"to blur them, set `documents.blur_boxes: {FACES}`"
-        warn_once(f"  source `{source.name}`: the faces in `{FACES}` stay visible: {fix}")
+        warn_once(f"  source `{source.name}`: {VISIBLE_FACES}, set `documents.blur_boxes: {FACES}`")
 
     valid_samples = [sample for sample in samples if not sample.get("error")]
     if needs_captions and valid_samples:
@@ -148,7 +149,13 @@ def _require_caption(source: Source, rows: list[dict[str, Any]], num_samples: in
 
 def has_faces(samples: Iterable[dict[str, Any]]) -> bool:
     """Return whether any sample's metadata has the field with face bounding boxes."""
-    return any(FACES in json.loads(sample.get("metadata") or "{}") for sample in samples)
+    return FACES in list_fields(sample.get("metadata") for sample in samples)
+
+
+def list_fields(metadata: Iterable[str | None]) -> set[str]:
+    """Return the names of the fields that any of these JSON objects has."""
+    objects = (value for value in map(parse_metadata, metadata) if isinstance(value, dict))
+    return {name for value in objects for name in value}
 
 
 def _check_root(
