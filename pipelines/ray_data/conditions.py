@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.config import convert
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.rules import check_condition
 from nextscale.pipelines.decisions.values import columns_of, value_sql
@@ -29,6 +30,7 @@ def filter_rows(dataset: "Dataset", keep: str) -> "Dataset":
     Raises:
         ConfigError: The condition is invalid, or names a missing column.
     """
+    convert(keep, str, "keep")
     schema = known_schema(dataset)
     if schema is not None:
         meets(schema.empty_table(), keep, "filter_rows")

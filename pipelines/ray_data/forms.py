@@ -5,6 +5,7 @@ or pickled objects. A reader may return an image as a file, as a path, or as dec
 """
 
 import io
+import json
 import math
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -271,11 +272,18 @@ def _encode_pixels(image: Any, *, has_alpha: bool) -> bytes | None:
     return file.getvalue()
 
 
+def find_metadata_column(names: Collection[str]) -> str | None:
+    """Return the column with the metadata. `read_webdataset` calls it ``json``."""
+    return next((name for name in ("metadata", "json") if name in names), None)
+
+
 def to_metadata(values: Column) -> Column:
     """Return JSON texts for a column with such texts, their bytes, or the parsed objects."""
     texts = []
     for value in restore(values).to_pylist():
         if isinstance(value, bytes):
             value = value.decode(errors="replace")
-        texts.append(to_json(value) if isinstance(value, Mapping) else value)
+        if not isinstance(value, str | None):
+            value = to_json(value) if isinstance(value, Mapping) else json.dumps(value, default=str)
+        texts.append(value)
     return pa.array(texts, pa.string())

@@ -1,6 +1,5 @@
 """Topic resampling of a Ray dataset, with the quotas of `decisions.quota`."""
 
-import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.operators.image.level_image import MAX_CROPPED
 from nextscale.pipelines.decisions.balance import Balance
+from nextscale.pipelines.decisions.decide import note_missing_topics
 from nextscale.pipelines.decisions.quota import (
     draw_sql,
     level_sql,
@@ -29,12 +29,11 @@ from nextscale.pipelines.ray_data.forms import (
     restore,
     schema_of,
 )
+from nextscale.pipelines.ray_data.stages import merge_settings
 from nextscale.pipelines.ray_data.steps import worker_errors
 
 if TYPE_CHECKING:
     from ray.data import Dataset
-
-logger = logging.getLogger(__name__)
 
 # The columns that choose the rows within a topic, if the dataset has them.
 _OPTIONAL = {
@@ -70,8 +69,9 @@ def resample(
     Raises:
         ConfigError: The settings are invalid or repeat rows, or a column is missing.
     """
-    section = asdict(settings) if isinstance(settings, Balance) else settings or {}
-    balance = convert({**section, **keys}, Balance, "balance")
+    convert(materialize, bool, "materialize")
+    section = asdict(settings) if isinstance(settings, Balance) else settings
+    balance = convert(merge_settings(section, keys), Balance, "balance")
     if balance.max_repeats > 1:
         raise ConfigError(
             f"resample: max_repeats is {balance.max_repeats}, but only recipes repeat rows: use 1"
@@ -128,8 +128,7 @@ def _compute_quota(dataset: "Dataset", balance: Balance) -> pa.Table:
     with connect_in_memory() as con:
         prepare_quota(con, scan, topics.count(), balance)
         quota = con.sql("FROM quota").to_arrow_table()
-        for topic in sorted({*balance.named_topics} - read_topic_rows(con).keys()):
-            logger.warning(f"  warning: resample names the topic `{topic}`, which no row has")
+        note_missing_topics(balance, read_topic_rows(con), "the dataset")
         return quota
 
 

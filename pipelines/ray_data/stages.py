@@ -4,8 +4,11 @@ They run the operators of recipes, and their keyword arguments are the keys of a
 A row that cannot be processed gets an ``error`` (stage, type, message), and later stages pass it
 on. Other columns stay, unless a stage writes one of the same name. `filter_rows`, `resample` and
 `write_packs` have their own files.
+
+Arguments are checked at once. The checks that need rows run in the workers (see `findings`).
 """
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
@@ -14,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
 
+from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import (
     CHOICES,
@@ -27,16 +31,19 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import row_spec
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.encoders import with_encoders
+from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
-from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.transitions import TRANSITIONS, Transitions
+from nextscale.pipelines.checks.columns import check_operators, require_lists
 from nextscale.pipelines.ray_data.bookkeeping import CodesId, DocumentIds, FailBadCaptions
 from nextscale.pipelines.ray_data.forms import has_objects, known_schema, to_image_files
+from nextscale.pipelines.ray_data.row_checks import RowCheck, check_captions, check_metadata
 from nextscale.pipelines.ray_data.steps import (
+    RAY_OPTIONS,
     Media,
     Step,
     map_step,
@@ -44,17 +51,22 @@ from nextscale.pipelines.ray_data.steps import (
 )
 from nextscale.pipelines.ray_data.texts import read_final_texts, route_rows
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
-from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import Frames, VideoRecipe
+from nextscale.pipelines.sources.source import check_name
 from nextscale.pipelines.stages.build_documents.images import document_operator, document_tasks
 from nextscale.pipelines.stages.inputs import DocumentTasks
 from nextscale.pipelines.stages.recaption.images import caption_operator, prompt_scores
 from nextscale.pipelines.stages.select_frames import frame_operators
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 if TYPE_CHECKING:
     from ray.data import Dataset
+
+logger = logging.getLogger(__name__)
 
 R = TypeVar("R", bound=Recipe)
 
@@ -66,11 +78,6 @@ Workspace = str | os.PathLike[str] | None
 """A folder or bucket that stores the answers of models, such as the workspace of a recipe."""
 
 DEFAULT_NAME = "data"
-# These keyword arguments go to `map_batches`, unless the stage's section has a key of this name.
-_RAY_OPTIONS = frozenset(
-    "num_cpus num_gpus memory resources accelerator_type label_selector runtime_env compute "
-    "concurrency max_retries retry_exceptions batch_size".split()
-)
 _WHOLE_VIDEO = {"start_s": None, "end_s": None}
 
 
@@ -86,6 +93,8 @@ def add_ids(dataset: "Dataset", key: str | None = None, source: str = DEFAULT_NA
             is ``path``, or the shard and the key of a row from ``read_webdataset``.
         source: The name of the data's origin, which distinguishes equal keys.
     """
+    convert(key, str | None, "key")
+    check_name("source", convert(source, str, "source"))
     folder = os.getcwd()
     schema = known_schema(dataset)
     if schema is not None:
@@ -159,14 +168,7 @@ def score_images(
     """
     sections = _score_sections(operators, encoder)
     recipe = _build_recipe(ImageRecipe, **sections, probe={"crop_bars": crop_bars})
-    steps = recipe.media_operators(recipe.scores[0])
-    step = Step(
-        "score",
-        steps,
-        results_of(steps),
-        Media(column, "bytes", crop_bars),
-        workspace=_open(workspace),
-    )
+    step = _score_step(recipe, Media(column, "bytes", crop_bars), workspace)
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -189,9 +191,8 @@ def score_clips(
     """
     sections = _score_sections(operators, encoder)
     recipe = _build_recipe(VideoRecipe, **sections, clips={"probe": {"crop_bars": crop_bars}})
-    steps = recipe.media_operators(recipe.scores[0])
-    media = Media(column, "paths", crop_bars)
-    step = Step("score", steps, results_of(steps), media, _WHOLE_VIDEO, workspace=_open(workspace))
+    step = _score_step(recipe, Media(column, "paths", crop_bars), workspace)
+    step = replace(step, defaults=_WHOLE_VIDEO)
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -207,9 +208,8 @@ def score_texts(
     ``column`` must contain strings. The other arguments and the errors are the same as for
     `score_images`.
     """
-    group = ScoreGroup(name="scores", operators=operators)  # type: ignore[arg-type]
-    steps = (TextProbe(), *group.operators)
-    step = Step("score", steps, results_of(steps), Media(column, "strings"))
+    recipe = _build_recipe(TextRecipe, **_score_sections(operators, None))
+    step = _score_step(recipe, Media(column, "strings"), None)
     return map_step(dataset, step, batch_rows, options)
 
 
@@ -235,8 +235,7 @@ def select_frames(
         VideoRecipe,
         clips={"probe": {"crop_bars": crop_bars}},
         frames=settings,
-        documents={"level": codes.level},
-        tokenizer=codes.tokenizer,
+        **_codes_sections(codes, {}),
     )
     probe, selection = frame_operators(recipe)
     media = Media(column, "paths", crop_bars)
@@ -273,6 +272,7 @@ def recaption_images(
     storage = _open(workspace)
     caption = caption_operator(recipe)
     _require_engine(caption)
+    _log_remarks(recipe)
     operators = (*with_encoders([caption]), FailBadCaptions())
     if caption.encoder:
         operators = (recipe.probe, *operators)
@@ -311,8 +311,10 @@ def recaption_clips(
     """
     settings, options = _split_options(Transitions, settings, options)
     sections = {"transitions": {"operator": settings}, **_encoder_section(encoder)}
-    transitions = _build_recipe(VideoRecipe, **sections).transitions.operator
+    recipe = _build_recipe(VideoRecipe, **sections)
+    transitions = recipe.transitions.operator
     _require_engine(transitions)
+    _log_remarks(recipe)
     defaults = {"start_s": None}
     if transitions.engine != "given":
         defaults["caption"] = None
@@ -344,10 +346,15 @@ def build_image_documents(
     settings, options = _split_options(ImageDocuments, settings, options)
     if "store_pixels" in settings:
         raise ConfigError("`store_pixels` is for recipes, and rows keep their pixels: remove it")
-    documents = {"level": codes.level, **settings}
-    recipe = _build_recipe(ImageRecipe, documents=documents, tokenizer=codes.tokenizer)
+    sections = _codes_sections(codes, settings)
+    recipe = _build_recipe(ImageRecipe, name, **sections, probe={"crop_bars": crop_bars})
     document = document_operator(recipe, crop_bars=crop_bars)
-    operators = (DocumentIds(replace(document_tasks(recipe), dataset=name)), document)
+    operators = (DocumentIds(document_tasks(recipe)), document)
+    checks: list[RowCheck] = [partial(check_metadata, document)]
+    # If the caption is the whole text, the rows without one fail. Otherwise, it is only left out.
+    if recipe.documents.has_other_text and not document.allow_no_text:
+        for text_column in sorted({"caption", "text"}.intersection(document.text_columns)):
+            checks.append(partial(check_captions, "build_documents", text_column, is_refused=True))
     step = Step(
         "build_documents",
         operators,
@@ -358,6 +365,7 @@ def build_image_documents(
         derived=("text", CHOICES),
         texts=tuple(set(document.text_columns) - set(document.transform_columns)),
         consumes_media=True,
+        checks=tuple(checks),
     )
     return map_step(dataset, step, batch_rows, options)
 
@@ -369,6 +377,7 @@ def build_clip_documents(
 
     The arguments and the errors are the same as for `build_image_documents`.
     """
+    check_name("dataset", convert(name, str, "name"))
     operators = (DocumentIds(DocumentTasks(name, TASK)), ClipDocument())
     step = Step(
         "build_documents",
@@ -399,13 +408,15 @@ def extract_codes(
         ConfigError: As for `score_images`, and if the tokenizer needs a calibration.
     """
     operators = (codes, CodesId(identify_codes(codes)))
-    batch_rows = batch_rows or (codes.gpu_images if options.get("num_gpus") else 64)
+    if batch_rows is None:
+        batch_rows = codes.gpu_images if options.get("num_gpus") else 64
     step = Step("extract_codes", operators, results_of(operators), types=DOCUMENTS)
     return map_step(dataset, step, batch_rows, options)
 
 
 def identify_codes(codes: ExtractCodes) -> str:
     """Return a hash of the tokenizers and the noise. Raises ConfigError if they are unusable."""
+    _build_recipe(ImageRecipe, **_codes_sections(codes, {}))
     tokenizer = codes.tokenizer
     if isinstance(tokenizer, Latent) and tokenizer.needs_calibration:
         raise ConfigError(
@@ -420,9 +431,46 @@ def _split_options(
     section: type, settings: Settings, options: Mapping[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Divide keyword arguments into the keys of a recipe's section, and Ray's options."""
-    for_ray = _RAY_OPTIONS - {field.name for field in fields(section)}
+    for_ray = RAY_OPTIONS - {field.name for field in fields(section)}
     keys = {name: value for name, value in options.items() if name not in for_ray}
-    return {**(settings or {}), **keys}, {name: options[name] for name in for_ray & {*options}}
+    return merge_settings(settings, keys), {name: options[name] for name in for_ray & {*options}}
+
+
+def merge_settings(settings: Settings, keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a section with further keys. Raises ConfigError if ``settings`` is not a section."""
+    return {**(convert(settings, dict[str, Any] | None, "settings") or {}), **keys}
+
+
+def _score_step(recipe: Recipe, media: Media, workspace: Workspace) -> Step:
+    """Return the step for a recipe's only score group. Raises ConfigError if it is invalid."""
+    [group] = recipe.scores
+    operators = recipe.media_operators(group)
+    step = Step("score", operators, results_of(operators), media, workspace=_open(workspace))
+    check_operators(recipe, step.inputs)
+    for operator in group.operators:
+        if isinstance(operator, Blocklist):
+            require_lists(operator)
+    if "caption" not in step.inputs:
+        return step
+    # A recipe accepts this too if a model writes the captions later.
+    return replace(step, checks=(partial(check_captions, "score", "caption", is_refused=False),))
+
+
+def _log_remarks(recipe: Recipe) -> None:
+    for line in recipe.remarks:
+        logger.warning(line)
+
+
+def _codes_sections(codes: ExtractCodes, documents: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the sections of a recipe that tokenizes these ``documents`` with ``codes``."""
+    if not isinstance(codes, ExtractCodes):
+        raise ConfigError(f"`codes` is {codes!r}: pass a nextscale.ExtractCodes")
+    return {
+        "documents": {"level": codes.level, **documents},
+        "tokenizer": codes.tokenizer,
+        # A recipe only accepts the tokenizer at its top.
+        "tokenize": {"operator": replace(codes, tokenizer=Nextscale())},
+    }
 
 
 def _require_engine(operator: RequestParameters) -> None:
@@ -434,22 +482,28 @@ def _require_engine(operator: RequestParameters) -> None:
 
 
 def _open(workspace: Workspace) -> Storage | None:
-    return None if workspace is None else Storage(os.fspath(workspace))
+    return None if workspace is None else open_workspace(workspace)
+
+
+def open_workspace(workspace: str | os.PathLike[str]) -> Storage:
+    """Return the storage of a folder or URL. Raises ConfigError for other values."""
+    path = os.fspath(workspace) if isinstance(workspace, os.PathLike) else workspace
+    return Storage(convert(path, str, "workspace"))
 
 
 def _score_sections(operators: Operators, encoder: ImageFeatures | str | None) -> dict[str, Any]:
     """Return the sections of a recipe with one score group."""
-    return {"scores": [{"name": "scores", "operators": operators}], **_encoder_section(encoder)}
+    return {"scores": [{"name": "operators", "operators": operators}], **_encoder_section(encoder)}
 
 
 def _encoder_section(encoder: ImageFeatures | str | None) -> dict[str, Any]:
     return {"encoder": {"model": encoder} if isinstance(encoder, str) else encoder}
 
 
-def _build_recipe(class_: type[R], **sections: Any) -> R:
+def _build_recipe(class_: type[R], dataset: str = DEFAULT_NAME, **sections: Any) -> R:
     """Return a recipe that validates sections and chooses their operators. It is never run."""
     source = {"name": DEFAULT_NAME, "kind": "folder", "path": "."}
     for name, section in sections.items():
         if isinstance(section, Mapping) and "pool" in section:
             raise ConfigError(f"`{name}.pool` is for recipes: pass Ray's options, such as num_gpus")
-    return class_(dataset=DEFAULT_NAME, workspace=".", sources=(source,), **sections)  # type: ignore[arg-type]
+    return class_(dataset=dataset, workspace=".", sources=(source,), **sections)  # type: ignore[arg-type]

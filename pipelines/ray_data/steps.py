@@ -10,12 +10,13 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError, NextscaleError, prefix_errors
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import (
@@ -32,11 +33,12 @@ from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.operator import Operator, prepare_operators
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
-from nextscale.operators.vlm.trial import reach_servers, try_servers
-from nextscale.operators.vlm.vllm_server import check_vllm
+from nextscale.pipelines.checks.endpoints import find_client, try_client, try_other_nodes
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.stages import Stages, split_stages
 from nextscale.pipelines.ray_data.asking import map_questions
+from nextscale.pipelines.ray_data.findings import Reporter, watch_rows
 from nextscale.pipelines.ray_data.forms import (
     TYPES,
     Columns,
@@ -45,6 +47,7 @@ from nextscale.pipelines.ray_data.forms import (
     errors_of,
     family,
     find_image_columns,
+    find_metadata_column,
     is_empty,
     known_schema,
     read_column,
@@ -55,6 +58,7 @@ from nextscale.pipelines.ray_data.forms import (
     survive_numpy,
     to_metadata,
 )
+from nextscale.pipelines.ray_data.row_checks import RowCheck, check_results
 from nextscale.pipelines.ray_data.texts import find_caption_column, read_captions
 from nextscale.pipelines.stages.inputs import as_texts
 from nextscale.pipelines.upgrade import upgrade_workspace
@@ -64,6 +68,11 @@ if TYPE_CHECKING:
 
 # The user's columns pass the operators with this prefix, so that their names cannot collide.
 _OWN = "_own_"
+# These keyword arguments go to `map_batches`, unless the stage's section has a key of this name.
+RAY_OPTIONS = frozenset(
+    "num_cpus num_gpus memory resources accelerator_type label_selector runtime_env compute "
+    "concurrency max_retries retry_exceptions scheduling_strategy batch_size".split()
+)
 
 
 class Media(NamedTuple):
@@ -95,6 +104,7 @@ class Step:
     consumes_media: bool = False  # Whether they also replace the media.
     # The types of further columns that operators read.
     types: pa.Schema = field(default=pa.schema([]), compare=False)
+    checks: tuple[RowCheck, ...] = field(default=(), compare=False)  # They inspect each block.
     workspace: Storage | None = None  # If given, models' answers are found and stored there.
     folder: str = field(default_factory=os.getcwd)  # Relative paths of videos start here.
     token: uuid.UUID = field(default_factory=uuid.uuid4)  # It identifies the step in all processes.
@@ -181,9 +191,9 @@ class Step:
             if name is None and "caption" not in self.defaults:
                 require_columns(self.name, batch.schema, ["caption"])
             columns |= read_captions(self.name, batch, name, columns["error"])
-        if "metadata" in self.inputs and {"metadata", "json"}.intersection(present):
-            name = "metadata" if "metadata" in present else "json"  # This is WebDataset's name.
-            columns["metadata"] = to_metadata(batch[name])
+        metadata_column = find_metadata_column(present)
+        if "metadata" in self.inputs and metadata_column:
+            columns["metadata"] = to_metadata(batch[metadata_column])
 
         types = TYPES | {column.name: column.type for column in self.types}
         for name in self.inputs:
@@ -233,11 +243,10 @@ def map_step(
     """Check a step, and add it to a dataset. With ``num_gpus``, the options apply to the actors.
 
     Raises:
-        ConfigError: Weights are missing, a server fails its trial, or Ray knows the columns and
-            they do not suit the step.
+        ConfigError: An option is invalid, weights are missing, a server fails its trial, or Ray
+            knows the columns and they do not suit the step.
     """
-    if "batch_size" in options:
-        raise ConfigError(f"{step.name}: `batch_size` is set: use `batch_rows` instead")
+    _check_options(step, batch_rows, options)
     decoded = "file" if step.media and step.media.holds == "paths" else "bytes"
     check_reads(step.name, (*step.inputs, decoded, "error"), step.operators)
     schema = known_schema(dataset)
@@ -255,11 +264,11 @@ def map_step(
         for index, operator in enumerate(step.operators)
         if isinstance(operator, RequestParameters) and operator.asks_model
     }
-    for operator in askers.values():
+    for operator in step.operators:
         _check_model(step, operator)
 
-    # A batch may span a block with errors, and one whose empty `error` NumPy has turned into NaN.
-    dataset = dataset.map_batches(restore_nulls, batch_format="pyarrow", batch_size=None)
+    watch_rows(dataset)
+    dataset = dataset.map_batches(_inspect_blocks(step), batch_format="pyarrow", batch_size=None)
     for index, operator in askers.items():
         if operator.asks_server:
             dataset = map_questions(
@@ -278,18 +287,49 @@ def map_step(
     return dataset.map_batches(_as_task(f"{step.name}.finish", step, Step.finish), **batches)
 
 
-def _check_model(step: Step, operator: RequestParameters) -> None:
-    """Try an operator's server from all nodes. Raises ConfigError if it would not get answers."""
-    from nextscale.infra.cluster import run_on_other_nodes
-
+def _check_options(step: Step, batch_rows: int, options: Mapping[str, Any]) -> None:
+    """Raise ConfigError if an option is unknown, or has a value that a recipe's pool refuses."""
+    if "batch_size" in options:
+        raise ConfigError(f"{step.name}: `batch_size` is set: use `batch_rows` instead")
+    unknown = options.keys() - RAY_OPTIONS
+    if unknown:
+        raise ConfigError(
+            f"{step.name}: unknown argument `{min(unknown)}`: remove it, or choose one of Ray's "
+            f"{', '.join(sorted(RAY_OPTIONS - {'batch_size'}))}"
+        )
+    resources = {name: options[name] for name in ("num_cpus", "num_gpus") if options.get(name)}
     with prefix_errors(step.name):
-        if not operator.ask and step.workspace is None:
-            raise ConfigError("`ask: false` needs stored answers: pass `workspace`, or remove it")
-        if operator.ask and operator.engine == "vllm":
-            check_vllm(operator)
-        elif operator.sends_requests:
-            try_servers(operator)
-            run_on_other_nodes(partial(reach_servers, operator))
+        convert({"batch_rows": batch_rows, **resources}, Pool, "")
+        convert(step.media and step.media.column, str | None, "column")
+
+
+def _check_model(step: Step, operator: Operator) -> None:
+    """Try an operator's server from all nodes. Raises ConfigError if it would not get answers."""
+    model = operator.wrapped or operator
+    needs_answers = isinstance(model, RequestParameters) and model.asks_model and not model.ask
+    if needs_answers and step.workspace is None:
+        raise ConfigError(
+            f"{step.name}: `ask: false` needs stored answers: pass `workspace`, or remove it"
+        )
+    client = find_client(step.name, operator)
+    if client is not None:
+        try_client(step.name, client, step.workspace)
+        try_other_nodes(step.name, client)
+
+
+def _inspect_blocks(step: Step) -> Callable[[Any], pa.Table]:
+    """Return a function that reports the step's `checks` for a block, before any work on it."""
+    checks = step.checks  # The whole step would send its operators with each task.
+    reporter = Reporter()
+
+    def inspect_block(block: pa.Table) -> pa.Table:
+        # A batch may span a block with errors, and one whose empty `error` NumPy turned into NaN.
+        block = restore_nulls(block)
+        for check in checks if len(block) else ():
+            reporter.send(check(block))
+        return block
+
+    return inspect_block
 
 
 class _GpuActor:
@@ -307,11 +347,14 @@ def _as_task(
     name: str, step: Step, method: Callable[[Step, pa.Table], pa.Table]
 ) -> Callable[[Any], pa.Table]:
     """Return a function that calls a method of the step, and that Ray's dashboard shows by name."""
+    reporter = Reporter()
 
     def task(batch: pa.Table) -> pa.Table:
         loaded_step = _first_copy(step)
         with use_answers(loaded_step.answers):
-            return method(loaded_step, batch)
+            rows = method(loaded_step, batch)
+        reporter.send(check_results(rows))
+        return rows
 
     task.__name__ = name
     return task

@@ -33,6 +33,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.ray_data.findings import refuse_problems
 from nextscale.pipelines.ray_data.forms import (
     check_columns,
     errors_of,
@@ -41,7 +42,13 @@ from nextscale.pipelines.ray_data.forms import (
     restore,
     schema_of,
 )
-from nextscale.pipelines.ray_data.stages import DEFAULT_NAME, Settings, identify_codes
+from nextscale.pipelines.ray_data.stages import (
+    DEFAULT_NAME,
+    Settings,
+    identify_codes,
+    merge_settings,
+    open_workspace,
+)
 from nextscale.pipelines.ray_data.steps import worker_errors
 from nextscale.pipelines.recipes.recipe import PackOptions
 from nextscale.pipelines.sources.source import check_name
@@ -51,6 +58,7 @@ from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.summary import text_faults
+from nextscale.pipelines.summary.mix import mix_warnings
 from nextscale.pipelines.summary.text_faults import TextFaults
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -61,6 +69,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MEMORY_LIMIT = "512MB"  # DuckDB spills to the driver's disk while it searches for repeated ids.
+MAX_FAILED = 0.9  # If a larger fraction of the rows has an error, earlier packs are kept.
 _COLUMNS = ("codes_id", *TOKENS.names)
 
 
@@ -121,21 +130,24 @@ def write_packs(
             ``mode`` and ``outdated``.
 
     Raises:
-        ConfigError: An argument is invalid, a column is missing, or no row can be packed.
+        ConfigError: An argument is invalid, a column is missing, no row has a field that the
+            documents use, or no row can be packed. It is also raised if nearly all rows have failed
+            and would replace earlier packs. These packs then stay as they are.
     """
-    options = convert({**(settings or {}), **keys}, PackOptions, "pack")
+    options = convert(merge_settings(settings, keys), PackOptions, "pack")
     if options.cost_model == TRAINED:
         raise ConfigError("pack.cost_model is `trained`, which needs a recipe: name a preset")
-    check_name("dataset", name)
+    check_name("dataset", convert(name, str, "name"))
+    codes_id = identify_codes(codes)
     schema = known_schema(dataset)
     if schema is not None:
         check_columns("write_packs", schema_of(pa.Table.from_batches([], schema)), _COLUMNS, TOKENS)
 
-    storage = Storage(os.fspath(workspace))
+    storage = open_workspace(workspace)
     packs_name = f"{name}-{codes.level}"
     with explain_errors():
         empty_tokens = TableRecord(
-            Tables.TOKENS.of(packs_name), "", identify_codes(codes), "doc_id", (), codes.metadata
+            Tables.TOKENS.of(packs_name), "", codes_id, "doc_id", (), codes.metadata
         )
         vocabulary = vocabulary_of(empty_tokens)
         cost = cost_coefficients(options.cost_model, vocabulary, options.checkpointing, None)
@@ -166,6 +178,8 @@ def write_packs(
             f"{_format_counts(left_out)}"
         )
     for line in text_faults.describe_text_faults(counts.faults, name, "{:,}".format):
+        logger.warning(line)
+    for line in mix_warnings(storage, packs.table):
         logger.warning(line)
     if codes.tokenizer == Nextscale():
         logger.warning(DEMONSTRATION_NOTE)
@@ -200,18 +214,34 @@ def _write_tokens(
 
     counts = _Counts()
     summaries = dataset.map_batches(pack, batch_format="pyarrow", batch_size=None)
-    with worker_errors(summaries):
+    with worker_errors(summaries), refuse_problems(summaries):
         for row in summaries.iter_rows():
             counts.add(pickle.loads(row["counts"]))
-    if not counts.parts:
-        reasons = f" ({_format_counts(counts.left_out)}, such as: {counts.example})"
-        problem = "write_packs: the dataset has no row without an error"
-        raise ConfigError(problem + reasons if counts.left_out else problem)
+        _check_failures(counts, has_packs=records.load_record(storage, empty.table) is not None)
 
     tokens = _drop_repeated_ids(storage, _with_parts(empty, counts.parts))
     if tokens.num_rows < counts.num_valid:
         counts.left_out["repeated_id"] = counts.num_valid - tokens.num_rows
     return records.finish(storage, tokens, {"operators": (codes,)}, (), started_s), counts
+
+
+def _check_failures(counts: _Counts, *, has_packs: bool) -> None:
+    """Raise ConfigError if all rows have failed. If nearly all have, only new packs are written."""
+    reasons = f" ({_format_counts(counts.left_out)}, such as: {counts.example})"
+    if not counts.parts:
+        problem = "write_packs: the dataset has no row without an error"
+        raise ConfigError(problem + reasons if counts.left_out else problem)
+
+    num_failed = counts.left_out.total()
+    num_rows = num_failed + counts.num_valid
+    if num_failed <= MAX_FAILED * num_rows:
+        return
+    problem = f"write_packs: {num_failed:,} of {num_rows:,} rows have failed{reasons}"
+    if has_packs:
+        raise ConfigError(
+            f"{problem}, so the earlier packs stay: repair the cause, or choose another `name`"
+        )
+    logger.warning(f"warning: {problem}")
 
 
 def _write_block(storage: Storage, tokens: TableRecord, batch: pa.Table) -> _Counts:

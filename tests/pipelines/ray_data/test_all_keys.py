@@ -1,12 +1,14 @@
 """Each key of a recipe's sections has the same effect on a Ray dataset, or is refused there.
 
 A key without an entry fails the first test. Keys that belong together share one comparison.
+Each key also gets wrong values, which both must refuse.
 """
 
 import hashlib
 import io
 import json
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
@@ -19,11 +21,13 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.transitions import Transitions
+from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.recipes.images import ImageDocuments
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Pack
 from nextscale.pipelines.recipes.videos import Frames
+from nextscale.pipelines.stages.select_frames import frame_operators
 from tests.chat_server import MODEL, chat_server, completion
 from tests.pipelines.projects import save_image, select
 from tests.pipelines.ray_data.chains import LocalDataset, shards_of, write_clips
@@ -107,6 +111,20 @@ REFUSED = [
     ("pack", "mode", "rebuild"),
     ("pack", "outdated", "keep"),
 ]
+# The place of each section in a recipe, and the call that takes its keys.
+CALLS = {
+    "captions": ("captions.operator", nextscale.recaption_images),
+    "documents": ("documents", partial(nextscale.build_image_documents, codes=CODES)),
+    "balance": ("decide.balance", nextscale.resample),
+    "pack": ("pack", partial(nextscale.write_packs, workspace="workspace", codes=CODES)),
+    "frames": ("frames", partial(nextscale.select_frames, codes=CODES)),
+    "transitions": ("transitions.operator", nextscale.recaption_clips),
+    "codes": (
+        "tokenize.operator",
+        lambda rows, **keys: nextscale.extract_codes(rows, nextscale.ExtractCodes(**keys)),
+    ),
+}
+WRONG_VALUES = (-1, 1.5, 1000, "wrong", [[]])
 # Both paths hand these keys to the same code, which reaches or loads a model, or compares texts.
 # The tests of the Ray dataset's stages, of its stored answers and of its examples use them.
 OF_THE_MODEL = set(
@@ -134,14 +152,54 @@ def test_each_key_has_an_entry():
 
 @pytest.mark.parametrize(("section", "key", "value"), REFUSED)
 def test_a_key_that_only_recipes_have_is_refused(section, key, value):
-    stage, *arguments = {
-        "documents": (nextscale.build_image_documents, CODES),
-        "frames": (nextscale.select_frames, CODES),
-        "balance": (nextscale.resample, {"target": {"a": 1}}),
-        "pack": (nextscale.write_packs, "workspace", CODES),
-    }[section]
+    _, call = CALLS[section]
+    settings = {"target": {"a": 1}} if section == "balance" else None
     with pytest.raises(ConfigError, match=key):
-        stage(LocalDataset(pa.table({})), *arguments, **{key: value})
+        call(LocalDataset(pa.table({})), settings=settings, **{key: value})
+
+
+def refusal_of(call):
+    """Return the message of the call's ConfigError, or None."""
+    try:
+        call()
+    except ConfigError as error:
+        return str(error)
+    return None
+
+
+def check_recipe(place, keys):
+    for name in reversed(place.split(".")):
+        keys = {name: keys}
+    is_video = place.startswith(("frames", "transitions"))
+    source = {"name": "data", "kind": "folder", "path": "."}
+    tree = {"dataset": "data", "workspace": "workspace", "sources": [source]}
+    recipe = build_recipe(tree | {"media": "video" if is_video else "image"} | keys)
+    check_rules(recipe)
+    if is_video:
+        frame_operators(recipe)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("section", CALLS)
+def test_a_wrong_value_of_each_key_is_refused_as_in_a_recipe(section, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delattr(LocalDataset, "map_batches")
+    # After `add_ids`, Ray does not know the columns, so that a missing one cannot be the reason.
+    monkeypatch.setattr(LocalDataset, "schema", lambda *_, **__: None)
+    place, call = CALLS[section]
+    only_in_recipes = {key for name, key, _ in REFUSED if name == section}
+    for key in {field.name for field in fields(SECTIONS.get(section, CODES))} - only_in_recipes:
+        num_refused = 0
+        for value in WRONG_VALUES:
+            expected = refusal_of(partial(check_recipe, place, {key: value}))
+            # `by` names a column here, which is only found missing when the dataset runs.
+            if expected is None or (key == "by" and isinstance(value, str)):
+                continue
+            num_refused += 1
+            found = refusal_of(partial(call, LocalDataset(pa.table({})), **{key: value}))
+            assert found, (key, value)
+            assert found.rpartition(": ")[2] == expected.rpartition(": ")[2], (key, value)
+        assert num_refused, key
 
 
 @pytest.fixture

@@ -1,0 +1,198 @@
+"""A Ray dataset gets the checks of a recipe: its arguments at once, and its rows while it runs."""
+
+import json
+import logging
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+import ray
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.topics import Topics
+from nextscale.pipelines.ray_data import findings
+from tests.answers import draw_png
+from tests.pipelines.ray_data.chains import LocalDataset, shards_of
+
+CODES = nextscale.ExtractCodes(level=64, precision="fp32", batch_rows=1)
+FACES = json.dumps({"face_bboxes": [[0.2, 0.2, 0.8, 0.8]]})
+JUDGE = {"use": "judge", "base_url": "http://127.0.0.1:9/v1", "model": "m", "wait_s": 0}
+JUDGE["prompt"] = "quality (1 to 5): Is the image sharp?"
+NO_FIELD = "the first samples have no `metadata.face_boxes`: choose one of face_bboxes"
+
+
+def image_rows(*numbers: int, **columns: Any) -> pa.Table:
+    """Return an image for each number. All have the same value in each of ``columns``."""
+    rows = [{"sample_id": str(n), "bytes": draw_png(n), "text": "A face."} for n in numbers]
+    return pa.Table.from_pylist([row | columns for row in rows])
+
+
+def take_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the warnings about rows since the last call."""
+    lines = [line for line in caplog.messages if line.startswith("warning: ")]
+    caplog.clear()
+    return lines
+
+
+@pytest.mark.parametrize(
+    ("stage", "arguments", "message"),
+    [
+        ("score_images", {"operators": ["language"]}, "is for media `text`"),
+        ("score_texts", {"operators": ["minhash", "minhash"]}, "both write"),
+        ("score_images", {"operators": ["clarity", "clarity"]}, "both write `clarity`"),
+        ("score_images", {"operators": ["blocklist"]}, "has no list"),
+        ("score_images", {"operators": ["clarity"], "batch_rows": 0}, "batch_rows is 0"),
+        ("score_images", {"operators": ["clarity"], "num_gpus": "1x"}, "`num_gpus` is '1x'"),
+        ("score_images", {"operators": ["clarity"], "crop_bar": True}, "argument `crop_bar`"),
+        ("score_images", {"operators": ["clarity"], "workspace": 1}, "`workspace` is 1"),
+        ("score_clips", {"operators": [JUDGE]}, "fails a test request"),
+        ("score_clips", {"operators": [JUDGE | {"ask": False}]}, "`ask: false`"),
+        ("add_ids", {"source": "a/b"}, "source 'a/b'"),
+        ("filter_rows", {"keep": None}, "`keep` is None"),
+        ("resample", {"materialize": "no"}, "`materialize` is 'no'"),
+        ("recaption_images", {"settings": "openai"}, "`settings` is 'openai'"),
+        ("build_image_documents", {"codes": {"level": 64}}, "pass a nextscale.ExtractCodes"),
+        ("build_image_documents", {"codes": CODES, "crop_bars": "no"}, "crop_bars` is 'no'"),
+        ("build_image_documents", {"codes": CODES, "name": "a/b"}, "dataset 'a/b'"),
+        ("build_clip_documents", {"name": "a/b"}, "dataset 'a/b'"),
+        (
+            "build_image_documents",
+            {"codes": nextscale.ExtractCodes(level=256), "level": 64},
+            "raise documents.level",
+        ),
+        ("select_frames", {"codes": nextscale.ExtractCodes(chat=True)}, "`chat` is for images"),
+    ],
+)
+def test_a_wrong_argument_is_refused_without_the_columns(
+    stage: str, arguments: dict[str, Any], message: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(LocalDataset, "map_batches")
+    monkeypatch.setattr(LocalDataset, "schema", lambda *_, **__: None)
+    with pytest.raises(ConfigError, match=message):
+        getattr(nextscale, stage)(LocalDataset(pa.table({})), **arguments)
+
+
+def test_an_operator_object_is_checked_like_its_section() -> None:
+    topics = Topics(device="cpu", floor=True)
+    with pytest.raises(ConfigError, match="floor` is True: expected float"):
+        nextscale.score_images(LocalDataset(image_rows(0)), [Clarity(), topics])
+
+
+@pytest.mark.parametrize(
+    ("columns", "keys", "message"),
+    [
+        ({"metadata": FACES}, {"blur_boxes": "face_bboxes"}, None),
+        ({"metadata": FACES}, {"blur_boxes": "face_boxes"}, NO_FIELD),
+        ({"metadata": None, "boxes": [[0, 0, 1, 1]]}, {"blur_boxes": "boxes"}, "move the column"),
+        ({"json": {"title": "A"}}, {"text": ["{metadata.titel}", "{text}"]}, "`metadata.titel`"),
+        ({"metadata": "{}"}, {"reasoning": ["{metadata.plan}"]}, "`metadata.plan`"),
+        ({"json": FACES.encode()}, {}, "`face_bboxes` stay visible"),
+        ({"face_bboxes": [[0, 0, 1, 1]]}, {}, "`face_bboxes` stay visible"),
+        ({"metadata": 7}, {}, None),
+        ({"text": " "}, {}, "have failed, such as caption/no_caption"),
+        ({"text": " "}, {"allow_no_text": True}, None),
+        ({"text": " "}, {"text": ["{sample_id}", "{text}"]}, "have no caption"),
+        ({}, {"level": 1024}, "have failed, such as documents/too_small_for_level"),
+        ({"bytes": b"<html>"}, {}, "have failed, such as documents/"),
+    ],
+)
+def test_a_problem_of_all_rows_gets_one_warning(
+    columns: dict[str, Any],
+    keys: dict[str, Any],
+    message: str | None,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    nextscale.build_image_documents(LocalDataset(image_rows(0, 1, **columns)), CODES, **keys)
+    assert [message in line for line in take_warnings(caplog)] == ([True] if message else [])
+
+
+def test_clips_without_texts_between_frames_are_reported(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    nextscale.recaption_clips(LocalDataset(pa.table({"caption": ["A face."]})), engine="none")
+    assert "no texts between its frames" in caplog.text
+
+
+def logged_blocks(log: Path, *blocks: pa.Table) -> ray.data.Dataset:
+    """Return a lazy dataset whose earlier stage appends a line to ``log`` for each row."""
+
+    def expensive_stage(block: pa.Table) -> pa.Table:
+        with open(log, "a") as file:
+            file.write("row\n" * len(block))
+        return block
+
+    dataset = ray.data.from_arrow(list(blocks))
+    return dataset.map_batches(expensive_stage, batch_format="pyarrow", batch_size=None)
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_session")
+def test_the_driver_warns_however_the_dataset_is_consumed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = tmp_path / "log"
+    rows = logged_blocks(log, image_rows(0, 1, metadata="{}"), image_rows(2, metadata=FACES))
+    wrong = nextscale.build_image_documents(rows, CODES, blur_boxes="face_boxes")
+    right = nextscale.build_image_documents(rows, CODES, blur_boxes="face_bboxes")
+
+    # The first block lacks the field too, which is no problem. No check has run a row twice.
+    assert len(right.take_all()) == 3
+    assert take_warnings(caplog) == []
+    assert len(log.read_text().splitlines()) == 3
+
+    other = nextscale.build_image_documents(ray.data.from_arrow(image_rows(3)), CODES)
+    consumers: list[Callable[[], object]] = [
+        wrong.take_all,
+        lambda: wrong.select_columns("doc_id").write_parquet(os.fspath(tmp_path / "rows")),
+        lambda: other.select_columns("doc_id").union(wrong.select_columns("doc_id")).materialize(),
+    ]
+    for consume in consumers:
+        consume()
+        [warning] = take_warnings(caplog)
+        assert "no `metadata.face_boxes`" in warning
+
+    # A long job warns before its end. This one only continues after the warning.
+    flag = tmp_path / "warned"
+
+    def wait_for_warning(block: pa.Table) -> pa.Table:
+        import time
+
+        while not flag.exists():
+            time.sleep(0.05)
+        return block
+
+    def create_flag(record: logging.LogRecord) -> bool:
+        flag.touch()
+        return True
+
+    monkeypatch.setattr(findings, "POLL_S", 0.0)
+    monkeypatch.setattr(findings.logger, "filters", [create_flag])
+    wrong.map_batches(wait_for_warning, batch_format="pyarrow", batch_size=None).take_all()
+    assert len(take_warnings(caplog)) == 1
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_session")
+def test_write_packs_keeps_its_packs_if_a_field_is_missing_or_nearly_all_rows_fail(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def write(*blocks: pa.Table, **keys: Any) -> str:
+        rows = nextscale.build_image_documents(ray.data.from_arrow(list(blocks)), CODES, **keys)
+        return nextscale.write_packs(nextscale.extract_codes(rows, CODES), tmp_path, CODES).path
+
+    failing = image_rows(*range(10, 20), text="")
+    packs = write(image_rows(0), failing)
+    [warning] = take_warnings(caplog)
+    assert "10 of 11 rows have failed (10 caption/no_caption" in warning
+    shards = shards_of(packs)
+
+    with pytest.raises(ConfigError, match="the earlier packs stay"):
+        write(image_rows(1), failing)
+    with pytest.raises(ConfigError, match=NO_FIELD):
+        write(image_rows(2, metadata=FACES), blur_boxes="face_boxes")
+    assert shards_of(packs) == shards
