@@ -135,16 +135,17 @@ class ImageText(Operator):
         documents = compute_rows(errors, "documents", rows, lambda row: build(*row))
         return append_documents(batch, documents, errors)
 
-    def try_transforms(self, batch: pa.Table) -> None:
+    def try_transforms(self, batch: pa.Table, min_failed: int = 1) -> None:
         """Build the documents of some rows twice, to find mistakes in the user's transforms.
 
-        Raises PluginError if the results differ, or if a transform raises for most of the rows.
+        Raises PluginError if the results differ, or if a transform raises for most of the rows and
+        for at least ``min_failed``.
         """
         first, second = (self(batch).select(["segments", "error"]) for _ in range(2))
         errors = first["error"].drop_null().to_pylist()
         messages = [error["message"] for error in errors if error["type"] == FAILED]
         num_tried = first["error"].null_count + len(messages)
-        if len(messages) > num_tried / 2:
+        if len(messages) > num_tried / 2 and len(messages) >= min_failed:
             raise PluginError(
                 f"transform {messages[0]}, for {len(messages)} of {num_tried} trial images: "
                 "correct it, or reject these images with a rule"

@@ -1,4 +1,4 @@
-"""The checks of a recipe's first samples, for the blocks of a Ray dataset (see `findings`)."""
+"""The checks of a recipe's first samples, for the blocks of a Ray dataset (see `check_results`)."""
 
 from collections.abc import Callable, Iterator
 
@@ -7,16 +7,16 @@ import pyarrow as pa
 from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.checks.inputs import describe_missing_field, required_fields
-from nextscale.pipelines.ray_data.findings import Finding
+from nextscale.pipelines.ray_data.check_results import CheckResult
 from nextscale.pipelines.ray_data.forms import find_metadata_column, restore, to_metadata
 from nextscale.pipelines.ray_data.texts import find_caption_column
 from nextscale.pipelines.sources.first_samples import VISIBLE_FACES, list_fields
 
-RowCheck = Callable[[pa.Table], Iterator[Finding]]
+RowCheck = Callable[[pa.Table], Iterator[CheckResult]]
 """Inspects at least one row of the user's dataset."""
 
 
-def check_metadata(document: ImageText, rows: pa.Table) -> Iterator[Finding]:
+def check_metadata(document: ImageText, rows: pa.Table) -> Iterator[CheckResult]:
     """Check that the fields exist that documents use, and that no boxes of faces are ignored."""
     column = find_metadata_column(rows.column_names)
     known = list_fields(to_metadata(rows[column]).to_pylist()) if column else set()
@@ -24,14 +24,16 @@ def check_metadata(document: ImageText, rows: pa.Table) -> Iterator[Finding]:
         problem = describe_missing_field(document, name, known)
         if problem and name in rows.column_names:
             problem += f", or move the column `{name}` into `metadata`"
-        yield Finding(f"metadata.{name}", problem, is_refused=True)
+        yield CheckResult(f"metadata.{name}", problem, is_refused=True)
 
     # No block passes this check, because one face is enough for the warning.
     if not document.changes_pixels and FACES in (*known, *rows.column_names):
-        yield Finding("faces", f'build_documents: {VISIBLE_FACES}, pass blur_boxes="{FACES}"')
+        yield CheckResult("faces", f'build_documents: {VISIBLE_FACES}, pass blur_boxes="{FACES}"')
 
 
-def check_captions(stage: str, name: str, rows: pa.Table, *, is_refused: bool) -> Iterator[Finding]:
+def check_captions(
+    stage: str, name: str, rows: pa.Table, *, is_refused: bool
+) -> Iterator[CheckResult]:
     """Check that some row has a value for ``name``, which may be in any column for captions."""
     column = name if name in rows.column_names else find_caption_column(rows.column_names)
     values = restore(rows[column]).to_pylist() if column else ()
@@ -40,16 +42,16 @@ def check_captions(stage: str, name: str, rows: pa.Table, *, is_refused: bool) -
         f"{stage}: the first samples have no caption: put captions in the column `{name}`, or "
         "remove the operator or the template that reads it"
     )
-    yield Finding(f"{stage}.{name}", None if has_caption else problem, is_refused)
+    yield CheckResult(f"{stage}.{name}", None if has_caption else problem, is_refused)
 
 
-def check_results(rows: pa.Table) -> Iterator[Finding]:
+def check_errors(rows: pa.Table) -> Iterator[CheckResult]:
     """Check that some row has no error, whether files are unreadable, too small or without text."""
     if rows["error"].null_count:
-        yield Finding("error", None)
+        yield CheckResult("error", None)
     elif len(rows):
         error = rows["error"][0].as_py()
-        yield Finding(
+        yield CheckResult(
             "error",
             f"all of the first samples have failed, such as {error['stage']}/{error['type']} "
             f"({error['message'][:300]}): see the column `error`",

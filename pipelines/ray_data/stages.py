@@ -5,7 +5,7 @@ A row that cannot be processed gets an ``error`` (stage, type, message), and lat
 on. Other columns stay, unless a stage writes one of the same name. `filter_rows`, `resample` and
 `write_packs` have their own files.
 
-Arguments are checked at once. The checks that need rows run in the workers (see `findings`).
+Arguments are checked at once. The checks that need rows run in the workers (see `check_results`).
 """
 
 import logging
@@ -34,6 +34,7 @@ from nextscale.operators.encoders import with_encoders
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
+from nextscale.operators.trial import TRIAL_ROWS
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.request import RequestParameters
@@ -355,6 +356,8 @@ def build_image_documents(
     if recipe.documents.has_other_text and not document.allow_no_text:
         for text_column in sorted({"caption", "text"}.intersection(document.text_columns)):
             checks.append(partial(check_captions, "build_documents", text_column, is_refused=True))
+    # A block may happen to start with a few bad rows, which must not stop the job.
+    trial = partial(document.try_transforms, min_failed=TRIAL_ROWS)
     step = Step(
         "build_documents",
         operators,
@@ -366,6 +369,7 @@ def build_image_documents(
         texts=tuple(set(document.text_columns) - set(document.transform_columns)),
         consumes_media=True,
         checks=tuple(checks),
+        trial=trial if document.transforms else None,
     )
     return map_step(dataset, step, batch_rows, options)
 

@@ -31,6 +31,7 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.operator import Operator, prepare_operators
+from nextscale.operators.trial import TRIAL_ROWS
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
 from nextscale.pipelines.checks.endpoints import find_client, try_client, try_other_nodes
@@ -38,7 +39,7 @@ from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.stages import Stages, split_stages
 from nextscale.pipelines.ray_data.asking import map_questions
-from nextscale.pipelines.ray_data.findings import Reporter, watch_rows
+from nextscale.pipelines.ray_data.check_results import Reporter, watch_rows
 from nextscale.pipelines.ray_data.forms import (
     TYPES,
     Columns,
@@ -58,7 +59,7 @@ from nextscale.pipelines.ray_data.forms import (
     survive_numpy,
     to_metadata,
 )
-from nextscale.pipelines.ray_data.row_checks import RowCheck, check_results
+from nextscale.pipelines.ray_data.row_checks import RowCheck, check_errors
 from nextscale.pipelines.ray_data.texts import find_caption_column, read_captions
 from nextscale.pipelines.stages.inputs import as_texts
 from nextscale.pipelines.upgrade import upgrade_workspace
@@ -73,6 +74,8 @@ RAY_OPTIONS = frozenset(
     "num_cpus num_gpus memory resources accelerator_type label_selector runtime_env compute "
     "concurrency max_retries retry_exceptions scheduling_strategy batch_size".split()
 )
+
+_tried_steps: set[uuid.UUID] = set()
 
 
 class Media(NamedTuple):
@@ -105,6 +108,8 @@ class Step:
     # The types of further columns that operators read.
     types: pa.Schema = field(default=pa.schema([]), compare=False)
     checks: tuple[RowCheck, ...] = field(default=(), compare=False)  # They inspect each block.
+    # Tries the last operator on the first rows of each process.
+    trial: Callable[[pa.Table], None] | None = field(default=None, compare=False)
     workspace: Storage | None = None  # If given, models' answers are found and stored there.
     folder: str = field(default_factory=os.getcwd)  # Relative paths of videos start here.
     token: uuid.UUID = field(default_factory=uuid.uuid4)  # It identifies the step in all processes.
@@ -135,7 +140,12 @@ class Step:
 
     def run(self, batch: pa.Table) -> pa.Table:
         """Return the batch with the outputs of all operators."""
-        return self._to_result(self.stages.run(self.stages.operators, self.to_rows(batch)))
+        rows = self.to_rows(batch)
+        if self.trial and self.token not in _tried_steps:
+            *earlier, _ = self.operators
+            self.trial(self.stages.run(earlier, rows.slice(0, TRIAL_ROWS)))
+            _tried_steps.add(self.token)
+        return self._to_result(self.stages.run(self.stages.operators, rows))
 
     def prepare(self, batch: pa.Table) -> pa.Table:
         """Run the operators before the GPU, and add the inputs of its networks."""
@@ -353,7 +363,7 @@ def _as_task(
         loaded_step = _first_copy(step)
         with use_answers(loaded_step.answers):
             rows = method(loaded_step, batch)
-        reporter.send(check_results(rows))
+        reporter.send(check_errors(rows))
         return rows
 
     task.__name__ = name

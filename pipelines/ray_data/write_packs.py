@@ -31,9 +31,10 @@ from nextscale.infra.tables.record_format import read_workspace_format
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
+from nextscale.pipelines.engine.failed_table import NEARLY_ALL
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.ray_data.findings import refuse_problems
+from nextscale.pipelines.ray_data.check_results import refuse_problems
 from nextscale.pipelines.ray_data.forms import (
     check_columns,
     errors_of,
@@ -69,7 +70,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MEMORY_LIMIT = "512MB"  # DuckDB spills to the driver's disk while it searches for repeated ids.
-MAX_FAILED = 0.9  # If a larger fraction of the rows has an error, earlier packs are kept.
 _COLUMNS = ("codes_id", *TOKENS.names)
 
 
@@ -234,7 +234,7 @@ def _check_failures(counts: _Counts, *, has_packs: bool) -> None:
 
     num_failed = counts.left_out.total()
     num_rows = num_failed + counts.num_valid
-    if num_failed <= MAX_FAILED * num_rows:
+    if num_failed <= NEARLY_ALL * num_rows:
         return
     problem = f"write_packs: {num_failed:,} of {num_rows:,} rows have failed{reasons}"
     if has_packs:

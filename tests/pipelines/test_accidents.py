@@ -4,11 +4,14 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 import nextscale
-from tests.answers import write_tar
+from nextscale.infra.errors import PluginError
+from tests.answers import draw_png, write_tar
 from tests.pipelines.projects import command, save_recipe, select
+from tests.pipelines.ray_data.chains import LocalDataset
 
 NUM_IMAGES = 20
 NIGHTLY = ("pack", "crawl.yaml", "pack.outdated=remove")
@@ -46,7 +49,7 @@ def look_up(batch):
 pytestmark = pytest.mark.usefixtures("without_summaries")
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def project(write_module):
     for number in range(2):
         write_tar(f"crawl/{number}.tar", range(10 * number, 10 * number + 10))
@@ -72,6 +75,7 @@ def with_mask(function):
     return {"use": function, "reads": ["key"], "options": {"mask": "logo.npy"}}
 
 
+@pytest.mark.usefixtures("project")
 def test_a_transform_without_its_file_stops_the_run_and_a_new_file_changes_the_images(write_module):
     write_recipe(with_mask(f"{write_module(TRANSFORMS)}:hide_all_logos"))
     last_line = command(*NIGHTLY, "--yes", status=2).splitlines()[-1]
@@ -85,13 +89,31 @@ def test_a_transform_without_its_file_stops_the_run_and_a_new_file_changes_the_i
         assert count_computed("tokens") == NUM_IMAGES + 2 * number  # Two keys end with 3.
 
 
+@pytest.mark.usefixtures("project")
 def test_a_random_transform_stops_the_run(write_module):
     write_recipe(f"{write_module(TRANSFORMS)}:add_noise")
     assert "two different results" in command(*NIGHTLY, status=2).splitlines()[-1]
     assert count_computed("documents") == NUM_IMAGES
 
 
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [("add_noise", "two different results"), ("hide_all_logos", "FileNotFoundError")],
+)
+def test_a_transform_also_gets_its_trial_on_a_ray_dataset(write_module, function, message):
+    name = f"{write_module(TRANSFORMS)}:{function}"
+    files = [draw_png(number) for number in range(10)]
+    rows = pa.table({"bytes": files, "key": list("0123456789"), "caption": ["Colours."] * 10})
+    transform = name if function == "add_noise" else with_mask(name)
+    codes = nextscale.ExtractCodes(level=64)
+    with pytest.raises(PluginError, match=message):
+        nextscale.build_image_documents(
+            nextscale.add_ids(LocalDataset(rows), "key"), codes, transforms=[transform]
+        )
+
+
 @pytest.mark.promise
+@pytest.mark.usefixtures("project")
 def test_a_step_whose_rows_fail_changes_no_table_and_needs_no_retry(write_module):
     operator = {"use": f"{write_module(SCORE)}:look_up", "columns": {"known": "bool"}}
     write_recipe(scores=[{"name": "known", "operators": [operator]}])
@@ -105,6 +127,7 @@ def test_a_step_whose_rows_fail_changes_no_table_and_needs_no_retry(write_module
     assert (count_packed(), count_computed("tokens")) == (NUM_IMAGES, NUM_IMAGES)
 
 
+@pytest.mark.usefixtures("project")
 def test_a_source_of_mostly_bad_files_only_needs_one_confirmation():
     write_tar("crawl/2.tar", range(20, 220), draw=lambda number: b"<html>")
     assert "--yes" in command(*NIGHTLY, status=2)
@@ -116,6 +139,7 @@ def test_a_source_of_mostly_bad_files_only_needs_one_confirmation():
 
 @pytest.mark.parametrize("cause", ["rule", "disk"])
 @pytest.mark.promise
+@pytest.mark.usefixtures("project")
 def test_removing_a_large_part_of_the_packs_needs_confirmation(cause):
     def cause_accident():
         if cause == "rule":

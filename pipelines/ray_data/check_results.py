@@ -4,7 +4,7 @@ A recipe inspects its first samples before it starts. A lazy dataset would run i
 twice for that, so its workers inspect the rows that pass through them. One block proves nothing:
 a problem only counts if no other block has passed the same check.
 
-The findings travel through the key-value store of Ray's head, which needs no further process. A
+The results travel through the key-value store of Ray's head, which needs no further process. A
 callback of Ray Data's executor reads them, so it does not matter how the dataset is consumed.
 """
 
@@ -32,7 +32,7 @@ _PASSED = b"/passed"
 _FAILED = b"/failed"
 
 
-class Finding(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of one check for some rows."""
 
     check: str  # The name of the check.
@@ -41,32 +41,32 @@ class Finding(NamedTuple):
 
 
 class Reporter:
-    """Sends the findings of one stage to the driver. Each task has its own copy."""
+    """Sends the results of one stage to the driver. Each task has its own copy."""
 
     def __init__(self) -> None:
         self._stage_id = uuid.uuid4().hex
         self._sent: set[bytes] = set()
 
-    def send(self, findings: Iterable[Finding]) -> None:
+    def send(self, results: Iterable[CheckResult]) -> None:
         """Store each distinct result of a check once. Without a `watch_rows`, log the problems."""
         watchers = _find_watchers(DataContext.get_current())
         prefix = watchers[0].prefix if watchers else ""
-        for finding in findings:
-            outcome = _FAILED if finding.problem else _PASSED
-            key = f"{prefix}{self._stage_id}/{finding.check}".encode() + outcome
+        for result in results:
+            outcome = _FAILED if result.problem else _PASSED
+            key = f"{prefix}{self._stage_id}/{result.check}".encode() + outcome
             if key in self._sent:
                 continue
             self._sent.add(key)
             if watchers:
-                internal_kv._internal_kv_put(key, json.dumps(finding), overwrite=False)
-            elif finding.problem:
-                logger.warning(f"warning: {finding.problem}")
+                internal_kv._internal_kv_put(key, json.dumps(result), overwrite=False)
+            elif result.problem:
+                logger.warning(f"warning: {result.problem}")
 
 
 class _Watcher(ExecutionCallback):
     """Logs the problems of one execution. Ray creates it without arguments, from a subclass."""
 
-    prefix: ClassVar[str]  # The start of the keys of the findings.
+    prefix: ClassVar[str]  # The start of the keys of the results.
     reports_at_end: ClassVar[bool]
 
     def __init__(self) -> None:
@@ -85,11 +85,11 @@ class _Watcher(ExecutionCallback):
     def after_execution_fails(self, executor: Any, error: Exception) -> None:
         self._log(_take_problems(self.prefix))
 
-    def _log(self, problems: Iterable[Finding]) -> None:
-        for finding in problems:
-            if finding.check not in self._logged:
-                self._logged.add(finding.check)
-                logger.warning(f"warning: {finding.problem}")
+    def _log(self, problems: Iterable[CheckResult]) -> None:
+        for result in problems:
+            if result.check not in self._logged:
+                self._logged.add(result.check)
+                logger.warning(f"warning: {result.problem}")
 
 
 def watch_rows(dataset: "Dataset", *, reports_at_end: bool = True) -> str:
@@ -97,7 +97,7 @@ def watch_rows(dataset: "Dataset", *, reports_at_end: bool = True) -> str:
 
     Returns the prefix of the keys. It is new, so that late tasks of earlier executions are ignored.
     """
-    prefix = f"nextscale/findings/{uuid.uuid4().hex}/"
+    prefix = f"nextscale/results/{uuid.uuid4().hex}/"
     watcher = type("Watcher", (_Watcher,), {"prefix": prefix, "reports_at_end": reports_at_end})
     context = dataset.context
     earlier = _find_watchers(context)
@@ -115,10 +115,10 @@ def refuse_problems(dataset: "Dataset") -> Iterator[None]:
     finally:
         problems = _take_problems(prefix)
         watch_rows(dataset)  # The datasets from which this one is derived share its context.
-    for finding in problems:
-        if finding.is_refused:
-            raise ConfigError(finding.problem)
-        logger.warning(f"warning: {finding.problem}")
+    for result in problems:
+        if result.is_refused:
+            raise ConfigError(result.problem)
+        logger.warning(f"warning: {result.problem}")
 
 
 def _find_watchers(context: DataContext) -> list[type[_Watcher]]:
@@ -126,21 +126,21 @@ def _find_watchers(context: DataContext) -> list[type[_Watcher]]:
     return [class_ for class_ in classes if issubclass(class_, _Watcher)]
 
 
-def _read_problems(prefix: str) -> list[Finding]:
-    """Return one finding for each check that all inspected rows of some stage have failed."""
+def _read_problems(prefix: str) -> list[CheckResult]:
+    """Return one result for each check that all inspected rows of some stage have failed."""
     keys = set(internal_kv._internal_kv_list(prefix))
     problems = {}
     for key in sorted(keys):
         if key.endswith(_FAILED) and key.removesuffix(_FAILED) + _PASSED not in keys:
             value = internal_kv._internal_kv_get(key)
             if value is not None:  # Another execution of the dataset may have ended meanwhile.
-                finding = Finding(*json.loads(value))
-                problems[finding.check] = finding
+                result = CheckResult(*json.loads(value))
+                problems[result.check] = result
     return list(problems.values())
 
 
-def _take_problems(prefix: str) -> list[Finding]:
-    """Return `_read_problems`, and delete all findings."""
+def _take_problems(prefix: str) -> list[CheckResult]:
+    """Return `_read_problems`, and delete all results."""
     if not internal_kv._internal_kv_initialized():  # An iterator may outlive its session.
         return []
     problems = _read_problems(prefix)
