@@ -62,7 +62,7 @@ def _add_undeclared_answers(
     undeclared = stored.find_history({key for _, key in unanswered.values()})
     for key, ((question, sample_id), undeclared_key) in unanswered.items():
         for row in without_discarded(undeclared[undeclared_key]):
-            name = row["model"] or question.answers_as
+            name = str(row["model"] or question.answers_as)
             if name == question.answers_as or are_related(question.parameters["model"], name):
                 hashes = tuple(row["content_hashes"])
                 new_key = key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)

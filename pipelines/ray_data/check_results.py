@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+import ray
 from ray.data import DataContext
 from ray.data._internal.execution.execution_callback import ExecutionCallback
 from ray.experimental import internal_kv
@@ -141,7 +142,7 @@ def _read_problems(prefix: str) -> list[CheckResult]:
 
 def _take_problems(prefix: str) -> list[CheckResult]:
     """Return `_read_problems`, and delete all results."""
-    if not internal_kv._internal_kv_initialized():  # An iterator may outlive its session.
+    if not ray.is_initialized():  # An iterator may outlive its session.
         return []
     problems = _read_problems(prefix)
     internal_kv._internal_kv_del(prefix, del_by_prefix=True)

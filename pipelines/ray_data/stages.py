@@ -268,8 +268,8 @@ def recaption_images(
     are unusable.
     """
     settings, options = _split_options(Caption, settings, options)
-    sections = {"captions": {"operator": settings}, "probe": {"crop_bars": crop_bars}}
-    recipe = _build_recipe(ImageRecipe, **sections, **_encoder_section(encoder))
+    sections = _encoder_section(encoder) | {"captions": {"operator": settings}}
+    recipe = _build_recipe(ImageRecipe, **sections, probe={"crop_bars": crop_bars})
     storage = _open(workspace)
     caption = caption_operator(recipe)
     _require_engine(caption)

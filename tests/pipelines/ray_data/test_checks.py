@@ -15,7 +15,7 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.topics import Topics
-from nextscale.pipelines.ray_data import results
+from nextscale.pipelines.ray_data import check_results
 from tests.answers import draw_png
 from tests.pipelines.ray_data.chains import LocalDataset, shards_of
 
@@ -170,8 +170,8 @@ def test_the_driver_warns_however_the_dataset_is_consumed(
         flag.touch()
         return True
 
-    monkeypatch.setattr(results, "POLL_S", 0.0)
-    monkeypatch.setattr(results.logger, "filters", [create_flag])
+    monkeypatch.setattr(check_results, "POLL_S", 0.0)
+    monkeypatch.setattr(check_results.logger, "filters", [create_flag])
     wrong.map_batches(wait_for_warning, batch_format="pyarrow", batch_size=None).take_all()
     assert len(take_warnings(caplog)) == 1
 
