@@ -60,6 +60,10 @@ def train_diffusion(recipe: TrainDecoder) -> None:
         )
 
     images = TokenizedImages(dataset, tokens)
+    if recipe.double_steps:
+        # This raises if the images are too small, which would else show after the first stage.
+        rng = np.random.default_rng(recipe.seed)
+        images.draw(rng, rng, factor=2)
     train_decoder(recipe, tokenizer, images.draw, tokens.version)
 
 

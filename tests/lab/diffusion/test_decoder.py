@@ -35,6 +35,7 @@ from nextscale.tokenize_offline.codes import decode, extract, to_unit
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from tests.event_files import curve, image_steps, read_curves
+from tests.pipelines.projects import command, save_image, save_recipe
 
 WEIGHTS = Path(__file__).parents[3] / "operators/weights/efficientnet_lite0_fp16.safetensors"
 PERCEPTUAL = PerceptualSettings(network="efficientnet_lite0", weights=str(WEIGHTS), weight=0.03)
@@ -273,3 +274,17 @@ def test_a_pretrained_network_learns_with_lora(
     save_file({name: 2 * values for name, values in load_file(file).items()}, file)
     with pytest.raises(ConfigError, match=r"has weights\.frozen"):
         train(tmp_path, draw, settings)
+
+
+@pytest.mark.integration
+def test_images_that_are_too_small_to_double_are_refused_before_the_first_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("nextscale.lab.diffusion.dataset._MAX_FAILED", 3)
+    save_image("pool/0.png", 0, side=100, caption="Some colours.")
+    command("run", save_recipe("pool", tokenize={}))
+    Path("train.yaml").write_text("{kind: diffusion_training, tokenized_dataset: pool.yaml}")
+    settings = ("output=decoder", "steps=1", "double_steps=1", "batch_size=1")
+    assert "double_steps" in command("train", "train.yaml", *settings, status=2)
+    assert not Path("decoder").exists()
