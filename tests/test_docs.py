@@ -1,4 +1,7 @@
-"""The examples in the documentation: recipes are valid, code runs, and links lead to files."""
+"""The examples in the documentation: code runs, and links lead to files.
+
+The recipes run in tests/guides.
+"""
 
 import io
 import re
@@ -11,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import duckdb
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -29,7 +33,6 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
@@ -60,18 +63,6 @@ def all_blocks(language: str) -> list[object]:
     ]
 
 
-@pytest.fixture(autouse=True)
-def my_lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The module `my_lab` with the operators that readers are shown."""
-    module = ModuleType("my_lab")
-    monkeypatch.setitem(sys.modules, "my_lab", module)
-    examples = (*blocks(OWN_OPERATOR, "python"), *blocks("CONTRIBUTING.md", "python"))
-    source = "\n".join(code for code in examples if "def " in code)
-    module.__file__ = str(tmp_path / "my_lab.py")
-    Path(module.__file__).write_text(source, encoding="utf-8")
-    exec(source, module.__dict__)
-
-
 @pytest.fixture(scope="module")
 def folder(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A working directory with the files that the examples name."""
@@ -94,20 +85,6 @@ def folder(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     web = {"dataset": "web", "workspace": str(folder / "workspace/web"), "sources": [source]}
     nextscale.run(build_recipe(web | {"scores": []}))
     return folder
-
-
-@pytest.mark.parametrize("block", all_blocks("yaml"))
-def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
-    """Each YAML block of the documentation loads without an error."""
-    path = tmp_path / "recipe.yaml"
-    path.write_text(block, encoding="utf-8")
-    tree = config.read(path)
-    if (kind := check_kind(path)) != "dataset":
-        config.load(OTHER_RECIPES[kind], path)
-        return
-    # `BASE` adds the required keys to examples that show only some sections.
-    recipe = build_recipe(BASE | tree)
-    check_rules(recipe)
 
 
 @pytest.mark.parametrize("page", RUN_PAGES, ids=str)
@@ -143,20 +120,52 @@ def test_the_generated_references_are_current() -> None:
         assert stored == text, "run `python -m docs.tools.reference_docs`"
 
 
+def without_httpfs(block: str, bucket: str) -> str:
+    """Write the example's workspace to a bucket, and let the example read it through s3fs.
+
+    DuckDB would download its extension httpfs, which also defines the secret's type.
+    """
+    source = {"name": "photos", "kind": "folder", "path": "my/photos"}
+    web = {"dataset": "web", "workspace": f"{bucket}/web", "sources": [source], "scores": []}
+    nextscale.run(build_recipe(web))
+    register = (
+        "import s3fs; duckdb.register_filesystem(s3fs.S3FileSystem(skip_instance_cache=True))"
+    )
+    block = re.sub(r".*INSTALL httpfs.*\n.*CREATE SECRET.*", register, block)
+    return block.replace("s3://bucket", bucket)
+
+
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 @pytest.mark.parametrize("block", all_blocks("python"))
-def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_code_runs(
+    block: str, folder: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     if "megatron.energon" in block:
         return  # tests/packing/test_webdataset_recipe.py runs this example on real packs.
     if "nextscale.write_packs" in block:
-        return  # tests/pipelines/ray_data/test_examples.py runs this example.
-    if "INSTALL httpfs" in block:
-        pytest.skip("DuckDB downloads this extension from its own server")
+        # tests/pipelines/ray_data/test_examples.py runs this script on two nodes.
+        assert block in (ROOT / "examples/ray_data_images.py").read_text(encoding="utf-8")
+        return
     monkeypatch.chdir(folder)
-    exec(block, {"__name__": "my_lab"})
+    if "INSTALL httpfs" in block:
+        block = without_httpfs(block, request.getfixturevalue("s3"))
+    # Dataclasses look up their module by name.
+    module = ModuleType("example")
+    monkeypatch.setitem(sys.modules, "example", module)
+    # The examples share DuckDB's default connection, and must not see each other's views.
+    duckdb.set_default_connection(duckdb.connect())
+    exec(block, vars(module))
 
 
-def test_example_operators_write_their_columns(photos: Path) -> None:
+def test_example_operators_write_their_columns(
+    photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = ModuleType("my_lab")
+    monkeypatch.setitem(sys.modules, "my_lab", module)
+    source = "\n".join(blocks(OWN_OPERATOR, "python"))
+    module.__file__ = str(tmp_path / "my_lab.py")
+    Path(module.__file__).write_text(source, encoding="utf-8")
+    exec(source, vars(module))
     recipe = build_recipe(BASE | yaml.safe_load(blocks(OWN_OPERATOR, "yaml")[1]))
     data = pa.array([(photos / "rocket.jpg").read_bytes()], pa.large_binary())
     batch = pa.table({"bytes": data, "caption": ["A rocket"], "error": pa.nulls(1, ERROR_TYPE)})

@@ -4,7 +4,7 @@
 
 Blocks marked `bash` are run, and those marked `diff` edit the file in their first line. Blocks
 marked `sh` need a GPU, a server or other data, so that tests/test_docs.py only checks their
-arguments. That file also runs the blocks of Python and validates those of YAML.
+arguments. That file also runs the blocks of Python, and tests/guides those of YAML.
 """
 
 import os
