@@ -325,6 +325,7 @@ def write_component(path: str, tree: Tree) -> None:
 
     if name == "photos" and tree["kind"] == "comparison":
         recipe["sources"][0]["path"] = "crops"
+        del recipe["tokenizer"]  # The workers of the tests' Ray session have another folder.
         recipe["decide"] = {"rules": [{"name": "aesthetic", "keep": "aesthetic > 1"}]}
         recipe["pack"] = {"packing": {"tokens_per_pack": 512}}
         recipe["train"] = {"steps": 2, "restrict_text_vocabulary": True, "model": TINY_MODEL}

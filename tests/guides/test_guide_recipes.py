@@ -23,9 +23,11 @@ from nextscale.pipelines.recipes.kinds import TRAININGS
 from tests.chat_server import chat_server
 from tests.guides import inputs, stand_ins
 from tests.guides.inputs import PACKING, ROOT, Tree, complete, save_recipe
+from tests.pipelines.conftest import this_process
 from tests.pipelines.projects import TINY_MODEL, command, select
 
-PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/guides/*.md"))]
+TUTORIAL = ROOT / "docs/tutorial.md"
+PAGES = [ROOT / "README.md", TUTORIAL, *sorted(ROOT.glob("docs/guides/*.md"))]
 # These replace the sizes, folders and devices that a test cannot have.
 SMALLER = {
     "/data/": "data/",
@@ -39,6 +41,7 @@ SMALLER = {
     "num_tokens: 2_000_000_000": "num_tokens: 300",
     "until_step: 40000": "until_step: 1",
     "tokens: 5_000_000": "tokens: 1_000",
+    "aesthetic > 5.5": "aesthetic > 4.5",  # The bundled model gives lower scores.
     "seeds: 3": "seeds: 2",
     "{hold_out: 0.05}": "{hold_out: 0.25}",
     "steps: 1000": "steps: 3",
@@ -58,7 +61,7 @@ SMALLER_DEFAULTS: dict[str, Tree] = {
         "tokenizer": {"num_codes": 64, **NARROW},
         "learning": {"fit_batches": [1, 0, 0], "level_512_share": 0, "bfloat16": False},
     },
-    "comparison": {"num_gpus": 0},
+    "comparison": {"num_gpus": 0, "num_cpus": 4},
 }
 # The inputs have a sample that each rule of these names must reject.
 REJECTING_RULES = {"benchmark", "quotes_benchmark", "duplicate", "english", "licence", "no_cat"}
@@ -66,7 +69,9 @@ REJECTING_RULES = {"benchmark", "quotes_benchmark", "duplicate", "english", "lic
 
 def read_recipes(page: Path) -> list[str]:
     """Return the blocks of YAML, and the files that blocks of `diff` create."""
-    pattern = r"(?ms)^```(?:yaml|diff\n--- \S+)\n(.*?)^```$"
+    # The tutorial's diffs build on each other, so only `make docs` runs them.
+    start = "yaml" if page == TUTORIAL else r"yaml|diff\n--- \S+"
+    pattern = rf"(?ms)^```(?:{start})\n(.*?)^```$"
     blocks = re.findall(pattern, page.read_text(encoding="utf-8"))
     return [re.sub(r"(?m)^\+", "", block) for block in blocks]
 
@@ -237,7 +242,7 @@ def serve_rewards(servers: ExitStack) -> str:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(("page", "block"), recipes_of(*TRAININGS))
-def test_a_training_ends_with_a_finite_loss(page: Path, tree: Tree, servers: ExitStack) -> None:
+def test_a_training_updates_its_model(page: Path, tree: Tree, servers: ExitStack) -> None:
     for reward in tree.get("rewards", ()):
         reward["base_url"] = serve_rewards(servers)
     if "continue_from" in tree:
@@ -248,8 +253,8 @@ def test_a_training_ends_with_a_finite_loss(page: Path, tree: Tree, servers: Exi
     assert output.exists()
     log = (output.with_suffix(".training") if output.is_file() else output) / "log.jsonl"
     entries = [json.loads(line) for line in log.read_text().splitlines()]
-    *_, last = (entry for entry in entries if "loss" in entry or "losses" in entry)
-    assert math.isfinite(last["loss"] if "loss" in last else sum(last["losses"].values()))
+    *_, last = (entry for entry in entries if "gradient_norm" in entry)
+    assert 0 < last["gradient_norm"] < math.inf
     if tree["kind"] in ("decoder_training", "reinforce"):
         assert last["step"] == tree["steps"]
 
@@ -257,7 +262,8 @@ def test_a_training_ends_with_a_finite_loss(page: Path, tree: Tree, servers: Exi
 @pytest.mark.nightly
 @pytest.mark.parametrize(("page", "block"), recipes_of("comparison"))
 def test_a_comparison_judges_each_variant(page: Path, tree: Tree, ray_session: None) -> None:
-    command("compare", save_recipe("experiment.yaml", tree))
+    with this_process():  # Only the trainings need Ray, and they share one worker.
+        command("compare", save_recipe("experiment.yaml", tree))
     judged = select("SELECT DISTINCT variant FROM comparisons")
     for name in tree["variants"].keys() - {"baseline"}:
         assert any(variant.startswith(name) for variant in judged), judged
