@@ -32,7 +32,7 @@ from nextscale.operators.vlm.answers import (
 )
 from nextscale.operators.vlm.caption_style import (
     GIVEN,
-    TRANSCRIPTION_PROMPT,
+    TRANSCRIPTION_BY_FILE,
     FilledStyle,
     MissingValueError,
     Style,
@@ -108,8 +108,8 @@ class Caption(RequestParameters):
     probe: Probe | None = None
 
     def __post_init__(self) -> None:
-        if self.transcription is None and self.prompt == TRANSCRIPTION_PROMPT:
-            object.__setattr__(self, "transcription", True)
+        if self.transcription is None:
+            object.__setattr__(self, "transcription", TRANSCRIPTION_BY_FILE.get(self.prompt))
         super().__post_init__()
         check_range(self, ("per_image",), 1)
         if self.styles and self.engine == "given":

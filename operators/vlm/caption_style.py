@@ -27,7 +27,8 @@ from nextscale.operators.vlm.prompt import (
 )
 
 GIVEN = "given"
-TRANSCRIPTION_PROMPT = "text_rich.txt"
+TRANSCRIPTION_BY_FILE = {"text_rich.txt": True, "instruct_text.txt": False}
+"""The value of `Style.transcription` for the bundled prompts that quote the OCR, by their names."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +48,7 @@ class Style:
     min_characters: int | None = None
     max_characters: int = MAX_CHARACTERS  # Captions with more characters fail the check `too_long`.
     # Whether the answer quotes the text in the image. It is then compared with `ocr_text` instead
-    # of the image. A prompt with {ocr_text} must set it. Default: true for `prompt: text_rich.txt`.
+    # of the image. Your own prompt with {ocr_text} must set it. Default: only for text_rich.txt.
     transcription: bool | None = None
     # Whether the answer keeps its Markdown, lists and sentences that address a reader. Default:
     # only for a transcription.
@@ -59,8 +60,8 @@ class Style:
         # The style `given` uses the source's own caption instead of asking a model.
         if self.is_given and self.prompt:
             raise ConfigError(f"style `{GIVEN}` cannot have a prompt. Rename the style.")
-        if self.transcription is None and self.prompt == TRANSCRIPTION_PROMPT:
-            object.__setattr__(self, "transcription", True)
+        if self.transcription is None:
+            object.__setattr__(self, "transcription", TRANSCRIPTION_BY_FILE.get(self.prompt))
         if not self.is_given:
             object.__setattr__(self, "prompt", read_prompt(self.prompt))
         check_positive(self, "weight")

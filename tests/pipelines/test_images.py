@@ -233,7 +233,7 @@ def test_mistakes_are_reported_before_any_work(tmp_path: Path, photos: Path) -> 
 def test_a_prompt_may_only_name_scores_that_an_operator_writes(
     tmp_path: Path, photos: Path
 ) -> None:
-    caption = Caption(engine="vllm", model="m", prompt="It reads {ocr_text}.")
+    caption = Caption(engine="vllm", model="m", prompt="It reads {ocr_text}.", transcription=False)
     recipe = make_recipe(tmp_path, photos, captions=Captions(operator=caption))
     with pytest.raises(
         ConfigError, match="transcription names `ocr_text`, which no operator of `scores`"

@@ -82,7 +82,8 @@ def test_an_upgrade_that_discards_much_gpu_time_needs_confirmation(recipe, monke
     store(recipe(), "scores/a/g", gpu_s=200)
     assert not problem(recipe())
     monkeypatch.setattr(Clarity, "version", Clarity.version + 1)
-    assert "scores/a/g have changed, so the run would repeat up to 0:06:40" in problem(recipe())
+    cause = "the upgrade of nextscale has changed scores/a/g"
+    assert f"{cause}, so the run would repeat up to 0:06:40" in problem(recipe())
 
 
 def test_new_document_settings_need_confirmation_if_tokens_were_expensive(recipe):

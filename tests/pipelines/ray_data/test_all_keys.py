@@ -65,7 +65,7 @@ IMAGE_CASES = [
     {"captions": {"optional": True}, "documents": {"text": ["{key}", " {text}"]}},
     {"captions": {"language": "de"}},
     {"server": REQUEST},
-    {"server": {"keep_given": True}},
+    {"server": {"keep_given": True, "transcription": False}},
     {"server": {"styles": STYLES, "per_image": 2, "style_seed": 5}},
     {"documents": {"allow_no_text": True, "inversion": 0.6, "inversion_seed": 2}},
     {"documents": {"allow_no_text": True}, "is_recaptioned": True},

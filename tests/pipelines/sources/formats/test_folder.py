@@ -129,7 +129,7 @@ def test_only_images_and_sidecars_change_the_fingerprint(put, tmp_path, jpegs):
 def test_a_source_without_usable_files_is_rejected(put, kind, content):
     root = put({"notes.md": b"x"})
     with pytest.raises(
-        ConfigError, match=rf"source `s`: .* does not contain any {content} files \(1 other files"
+        ConfigError, match=rf"source `s`: .* does not contain any {content} files \(1 other file:"
     ):
         list_source(Source(name="s", kind=kind, path=root))
     with pytest.raises(ConfigError, match=r"source `s`: .*nowhere does not exist: check `path`"):
