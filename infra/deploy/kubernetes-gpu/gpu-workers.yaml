@@ -13,7 +13,7 @@
         securityContext: {fsGroup: 1000}
         containers:
           - name: ray-worker
-            image: nextscale:0.2.0
+            image: nextscale:0.3.0
             securityContext:
               runAsNonRoot: true
               allowPrivilegeEscalation: false
