@@ -30,6 +30,7 @@ from nextscale.infra.recipe_paths import (
     YamlString,
     as_written,
     attach_folder,
+    resolve_files,
     suggest_similar_path,
 )
 
@@ -137,7 +138,9 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     for name, field in fields.items():
         where = _dotted_key(place, name)
         if name in tree:
-            values[name] = convert(tree[name], hints[name], where)
+            is_built_in = cls.__module__.startswith("nextscale.")
+            value = tree[name] if is_built_in else resolve_files(tree[name])
+            values[name] = convert(value, hints[name], where)
             _check_size(cls, name, values[name], where)
         elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             raise ConfigError(f"`{where}` is missing: add it to the recipe")

@@ -89,6 +89,22 @@ def attach_folder(tree: Any, file: Path) -> Any:
     return attach(tree)
 
 
+def resolve_files(value: Any) -> Any:
+    """Resolve the strings in the options of a user's code that name a file next to their recipe.
+
+    A folder must be written with a slash, so that a word such as "images" stays a word.
+    """
+    if isinstance(value, dict):
+        return {key: resolve_files(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return list(map(resolve_files, value))
+    if isinstance(value, YamlString):
+        path = PathField(must_exist=True).resolve(value)
+        if isinstance(path, ResolvedPath) and ("/" in value or os.path.isfile(path)):
+            return path
+    return value
+
+
 def as_written(value: Any) -> Any:
     """Replace resolved paths by the relative paths from the recipe, also in lists and dicts."""
     if isinstance(value, dict):

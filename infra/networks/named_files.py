@@ -16,7 +16,10 @@ MAX_FILES = 200  # A larger folder probably has a file for each sample, and is n
 
 
 def hash_named_files(options: Any) -> list[str]:
-    """Return the hashes of the files and folders that the texts in nested ``options`` name."""
+    """Return the hashes of the files and folders that the texts in nested ``options`` name.
+
+    A folder only counts if its text has a slash.
+    """
     if isinstance(options, Mapping):
         return hash_named_files(list(options.values()))
     if isinstance(options, list | tuple):
@@ -27,6 +30,8 @@ def hash_named_files(options: Any) -> list[str]:
     path = os.path.expanduser(options)
     if os.path.isfile(path):
         return [hash_file(path)]
+    if "/" not in path:  # A word such as "images" only happens to be the name of a folder.
+        return []
     files = sorted(islice(walk_files(path), MAX_FILES + 1))
     if len(files) > MAX_FILES:
         _warn_of_large_folder(options)

@@ -49,7 +49,7 @@ from nextscale.infra.tables.record_format import FORMAT, check_record_format
 
 LIBRARIES = (
     "numpy pyarrow ray duckdb pillow opencv-python-headless torch torchvision open-clip-torch "
-    "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid"
+    "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid nextscale"
 ).split()
 
 LACKS_ROWS = "lacks_rows"
@@ -468,7 +468,7 @@ def finish(
         "python": platform.python_version(),
         "device_class": f"{platform.machine()} {'cuda' if work.get('gpu_s') else 'cpu'}",
         "num_cpus": os.cpu_count(),
-        "versions": _versions(),
+        "versions": list_versions(),
         **work,
     }
 
@@ -479,7 +479,7 @@ def finish(
 
 
 @cache
-def _versions() -> dict[str, str]:
+def list_versions() -> dict[str, str]:
     """Return the installed version of each of the `LIBRARIES`, for the log of a run."""
     versions = {}
     for name in LIBRARIES:

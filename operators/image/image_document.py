@@ -135,20 +135,19 @@ class ImageText(Operator):
         documents = compute_rows(errors, "documents", rows, lambda row: build(*row))
         return append_documents(batch, documents, errors)
 
-    def try_transforms(self, batch: pa.Table, min_failed: int = 1) -> None:
-        """Build the documents of some rows twice, to find mistakes in the user's transforms.
+    def try_transforms(self, batch: pa.Table, min_failed: int = 1) -> list[str]:
+        """Build the documents of some rows twice, and return the exceptions of the transforms.
 
-        Raises PluginError if the results differ, or if a transform raises for most of the rows and
-        for at least ``min_failed``.
+        Raises PluginError if the results differ, or if a transform raises for all rows that reach
+        it, and these are at least ``min_failed``.
         """
         first, second = (self(batch).select(["segments", "error"]) for _ in range(2))
         errors = first["error"].drop_null().to_pylist()
         messages = [error["message"] for error in errors if error["type"] == FAILED]
-        num_tried = first["error"].null_count + len(messages)
-        if len(messages) > num_tried / 2 and len(messages) >= min_failed:
+        if len(messages) >= min_failed and not first["error"].null_count:
             raise PluginError(
-                f"transform {messages[0]}, for {len(messages)} of {num_tried} trial images: "
-                "correct it, or reject these images with a rule"
+                f"transform {messages[0]}, for each image of its trial: correct it, or reject "
+                "these images with a rule"
             )
         if not first["segments"].equals(second["segments"]):
             names = " or ".join(transform.use for transform in self.transforms)
@@ -156,6 +155,7 @@ class ImageText(Operator):
                 f"transform {names} gives two different results for one image: add `key` to its "
                 "`reads`, and derive the seed of its random numbers from that"
             )
+        return messages
 
     def _document(self, row: Mapping[str, Any], data: pa.Scalar) -> list[dict[str, Any]]:
         """Return the segments for one row and its image file. A DecodeError fails the row.

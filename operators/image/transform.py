@@ -12,6 +12,7 @@ from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.loaded_code import source_of
 from nextscale.infra.networks.named_files import hash_named_files
 from nextscale.infra.plugins import load, wrap_error
+from nextscale.infra.recipe_paths import resolve_files
 from nextscale.infra.schema import digest
 
 FAILED = "transform"
@@ -33,14 +34,15 @@ class Transform:
     use: str  # The import path of the function, as `module:function`.
     # The columns of the sample or of its scores that the function gets as keyword arguments.
     reads: tuple[str, ...] = ()
-    # Further keyword arguments. If one names a file or a folder, new content builds the documents
-    # again.
+    # Further keyword arguments. If one names a file, or a folder with a slash, new content builds
+    # the documents again.
     options: dict[str, Any] = field(default_factory=dict)
     # Increase it when the results change. Without it, any edit of the function's file builds the
     # documents again. Only the images that differ are then tokenized again.
     version: int | None = None
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "options", resolve_files(self.options))
         if ":" not in self.use or not inspect.isfunction(self.function):
             raise ConfigError(
                 f"transform `{self.use}` is not a function: name one as `module:function`, which "

@@ -109,14 +109,17 @@ class ImageModel(Operator, ABC):
     @property
     def identity(self) -> str:
         """The model's commit on the hub or the hashes of its files, and those that fields name."""
-        if self.checkpoint.commit:
-            identity = self.checkpoint.identity
-        else:
-            names = (os.path.relpath(file, self.model) for file in self._files)
-            identity = digest(repr(dict(zip(names, map(hash_file, self._files), strict=True))))
         ignored = {"columns", *ImageModel.not_in_output, *self.not_in_output}
         options = [getattr(self, item.name) for item in fields(self) if item.name not in ignored]
-        return " ".join([identity, *hash_named_files(options)])
+        named = hash_named_files(options)
+        if self.checkpoint.commit:
+            return " ".join([self.checkpoint.identity, *named])
+
+        hashes = {os.path.relpath(file, self.model): hash_file(file) for file in self._files}
+        if self._is_single_file:  # Its data follow it, because upgrades recognise an appended hash.
+            named = [*list(hashes.values())[1:], *named]
+            hashes = {".": hashes["."]}
+        return " ".join([digest(repr(hashes)), *named])
 
     @property
     def memory_gb(self) -> float:
@@ -210,10 +213,12 @@ def _load(key: _CacheKey, device: str, *_files: Path) -> Any:
     try:
         network = model.load(device)
     except Exception as error:
-        if model._is_single_file and str(model.path.parent) in str(error):
-            raise ConfigError(
-                f"{error}. `load` only sees the file {as_written(model.model)}: if it needs "
-                "others, give them a folder of their own, and set `model` to that folder"
+        folder = f"{model.path.parent}{os.sep}"
+        if model._is_single_file and folder in str(error):
+            raise FileNotFoundError(
+                f"{str(error).replace(folder, '')}. `load` only sees the file "
+                f"{as_written(model.model)}: if it needs others, give them a folder of their own, "
+                "and set `model` to that folder"
             ) from error
         raise
     if network is None or isinstance(network, Mapping):

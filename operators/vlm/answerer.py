@@ -14,7 +14,7 @@ from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.infra.tables.answer_store import Row
 from nextscale.operators.vlm.answer_watch import MAX_BLOCK, MIN_USABLE
 from nextscale.operators.vlm.asker import Asker, Reply
-from nextscale.operators.vlm.request import Question, RequestParameters, are_related
+from nextscale.operators.vlm.request import Question, RequestParameters, is_expected_model
 from nextscale.operators.vlm.stored_answers import (
     SAVE_S,
     Answer,
@@ -63,7 +63,7 @@ def _add_undeclared_answers(
     for key, ((question, sample_id), undeclared_key) in unanswered.items():
         for row in without_discarded(undeclared[undeclared_key]):
             name = str(row["model"] or question.answers_as)
-            if name == question.answers_as or are_related(question.parameters["model"], name):
+            if is_expected_model(name, question.parameters["model"], question.answers_as):
                 hashes = tuple(row["content_hashes"])
                 new_key = key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)
                 histories[key].append(stored.add(new_key, Answer.from_row(row), sample_id))

@@ -108,7 +108,9 @@ class Caption(RequestParameters):
     probe: Probe | None = None
 
     def __post_init__(self) -> None:
-        if self.transcription is None:
+        if self.styles and self.transcription is not None:
+            raise ConfigError("`transcription` is set beside `styles`: move it into its style")
+        if not self.styles and self.transcription is None:
             object.__setattr__(self, "transcription", TRANSCRIPTION_BY_FILE.get(self.prompt))
         super().__post_init__()
         check_range(self, ("per_image",), 1)

@@ -157,10 +157,10 @@ class GenerateImages(Endpoint, Operator):
         self, key: AnswerKey, sample: Mapping[str, Any], paid: Mapping[str, Sequence[Row]]
     ) -> AnswerKey:
         """Return a row's key, given the stored results about its subject by their question."""
+        own_key = key._replace(question=digest(key.question, sample["source"]))
         payers = {row["table"] for row in paid[key.question]}
-        if payers and payers <= set(map(Tables.SAMPLES.of, self.other_sources)):
-            return key._replace(question=digest(key.question, sample["source"]))
-        return key
+        is_taken = payers and payers <= set(map(Tables.SAMPLES.of, self.other_sources))
+        return own_key if is_taken or paid[own_key.question] else key
 
     @classmethod
     def identify_image(

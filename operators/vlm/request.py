@@ -65,8 +65,8 @@ class RequestParameters(Endpoint, Operator):
     engine: str = "openai"  # How the model is run. Each operator defines its own choices.
     # Name of the model on the server, or its hub id or folder for the engine `transformers`.
     model: PathOrName = ""
-    # The name in the server's responses, if it is unrelated to `model`. Stored answers of a model
-    # with any other unrelated name are then not used.
+    # The name in the server's responses, if `model` is only an alias. The answers of other models
+    # are then refused, also the stored ones.
     answers_as: str | None = None
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
     # need the file. Variables such as {caption} and {metadata.title} insert a sample's values.
@@ -453,7 +453,14 @@ class Question:
         return [system, user] if self.system else [user]
 
 
-def are_related(model: str, answered_by: str) -> bool:
+def is_expected_model(answered_by: str, model: str, answers_as: str | None) -> bool:
+    """Return whether the name in a response stands for a recipe's `model` and `answers_as`."""
+    if answers_as and _are_related(model, answers_as):  # It selects one of the model's variants.
+        return answered_by in (answers_as, model)
+    return answered_by == answers_as or _are_related(model, answered_by)
+
+
+def _are_related(model: str, answered_by: str) -> bool:
     """Return whether a server has only added to a model's name, such as a folder or a date."""
     return model.rstrip("/").rpartition("/")[2].casefold() in answered_by.casefold()
 

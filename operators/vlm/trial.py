@@ -25,7 +25,7 @@ from nextscale.operators.vlm.endpoint import (
     is_loopback,
     is_transient,
 )
-from nextscale.operators.vlm.request import Question, RequestParameters, are_related
+from nextscale.operators.vlm.request import Question, RequestParameters, is_expected_model
 from nextscale.operators.vlm.shown import SHORT_SIDE
 from nextscale.operators.vlm.stored_answers import Answer
 
@@ -257,7 +257,7 @@ def _ask(operator: RequestParameters, question: Question, *, is_known: bool = Fa
 def _require_model(operator: RequestParameters, answered_by: str | None) -> None:
     """Raise ConfigError if a server ignores `model`, so that its answers would get a wrong name."""
     model = as_written(operator.model)
-    if not answered_by or answered_by == operator.answers_as or are_related(model, answered_by):
+    if not answered_by or is_expected_model(answered_by, model, operator.answers_as):
         return
     problem = f"the server {operator.addresses[0]} answers as `{answered_by}`"
     if operator.answers_as:

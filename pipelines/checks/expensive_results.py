@@ -17,6 +17,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import (
     TableRecord,
     describe,
+    list_versions,
     load_operators,
     load_record,
     runs_with_settings,
@@ -41,6 +42,7 @@ MAX_REQUESTS = 100
 # New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 UPGRADE = "the upgrade of nextscale"
+COVERAGE = "which settings and files count"
 
 
 class Upgrade(NamedTuple):
@@ -112,7 +114,11 @@ def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -
         if old is None or not _selects_otherwise(storage, old, settings):
             continue
         effects = ["pay for requests about newly selected samples"] if asks_model else []
-        effects += ["change the packs"] if packs_of(storage, dataset) else []
+        effects += (
+            ["change the packs, which needs pack.outdated=remove"]
+            if packs_of(storage, dataset)
+            else []
+        )
         if effects:
             costs[old.table] = (
                 f"{UPGRADE} resamples {dataset} differently, so the run would "
@@ -182,7 +188,7 @@ def describe_upgrades(storage: Storage, comparisons: Sequence[Comparison]) -> di
             continue
         if upgrade.is_prompt:
             costs = "each row with this prompt costs a request"
-        elif comparison.waits_for or upgrade.name.endswith("Probe"):
+        elif comparison.waits_for or upgrade.name.endswith(("Probe", COVERAGE)):
             costs = "only samples that are new or shown differently cost a request"
         else:
             costs = "it costs no request"
@@ -213,14 +219,30 @@ def find_upgrade(storage: Storage, table: Table, record: TableRecord | None) -> 
         if earlier_prompt not in bundled and prompts.get(place) in bundled:
             return Upgrade(f"the prompt {bundled[prompts[place]]}", is_prompt=True)
 
-    earlier_versions = dict(_list_versions(earlier))
-    for name, version in _list_versions(present):
+    earlier_versions = dict(_list_classes(earlier))
+    for name, version in _list_classes(present):
         if earlier_versions.get(name, version) != version:
             return Upgrade(f"the operator {name}" if name else "its algorithm")
+
+    is_other_release = run.get("versions", {}).get("nextscale") != list_versions().get("nextscale")
+    if earlier and is_other_release and _only_adds_details(earlier, present):
+        return Upgrade(COVERAGE)
     return None
 
 
-def _list_versions(described: Any) -> Iterator[tuple[str, Any]]:
+def _only_adds_details(earlier: Any, present: Any, name: str = "") -> bool:
+    """Return whether a result of `describe` has the earlier parameters, and only states more."""
+    if isinstance(earlier, dict) and isinstance(present, dict):
+        return all(_only_adds_details(item, present.get(key), key) for key, item in earlier.items())
+    if isinstance(earlier, list) and isinstance(present, list):
+        return len(earlier) == len(present) and all(map(_only_adds_details, earlier, present))
+    if name == "identity":  # The hashes of further files follow the earlier ones.
+        return str(present).startswith(earlier)
+    # An earlier version inferred a transcription from its prompt.
+    return earlier == present or (name == "transcription" and earlier is None)
+
+
+def _list_classes(described: Any) -> Iterator[tuple[str, Any]]:
     """Yield the name and the version of each of our classes in a result of `describe`."""
     if isinstance(described, dict):
         name = described.get("class", "")
@@ -229,7 +251,7 @@ def _list_versions(described: Any) -> Iterator[tuple[str, Any]]:
             yield name, described["version"]
         described = [] if is_users else list(described.values())
     for value in described if isinstance(described, list) else ():
-        yield from _list_versions(value)
+        yield from _list_classes(value)
 
 
 def _list_prompts(described: Any, place: str = "") -> Iterator[tuple[str, str]]:

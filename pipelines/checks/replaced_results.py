@@ -91,8 +91,8 @@ def _protect_answers(storage: Storage, phase: Phase) -> None:
     amount = f"{count:,}" if is_exact else f"about {count:,}"
     cause = "their prompts, their model or their media have changed"
     if upgrade:
-        # A new version of an operator keeps its answers, unless it asks about other images.
-        change = upgrade.name if upgrade.is_prompt else "the frames, crops or sizes that it sees"
+        # A new version of an operator keeps its answers, so its name would be the wrong cause.
+        change = upgrade.name if upgrade.is_prompt else "their media or their settings"
         cause = f"{UPGRADE} has changed {change}"
     raise ConfirmationError(
         f"{phase.table} would pay again for {amount} answers of a model, because {cause}",

@@ -85,7 +85,7 @@ def run_phase(
     Raises:
         ConfigError: If an operator's columns are missing, or the pool does not fit into the
             session. Both are checked before any work.
-        ConfirmationError: If nearly all rows fail, and the phase has ``needs_confirmation``.
+        ConfirmationError: If nearly all new rows fail, and the phase has ``needs_confirmation``.
     """
     check_columns(phase)
     phase = choose_followers(storage, phase, retry)
@@ -112,7 +112,7 @@ def run_phase(
         with paying(storage, phase):
             parts = tuple(_update_parts(job, sized, costs, other_sources))
         if phase.needs_confirmation:
-            refuse_failed_table(job, parts)
+            refuse_failed_table(job, parts, int(costs.amounts["rows_computed"]))
     except BaseException:  # This includes Ctrl-C.
         costs.add_amounts(take_used())  # Count what an unfinished `prepare` has used.
         costs.save()

@@ -1,11 +1,11 @@
-"""Keep a table in which nearly all rows have failed from replacing the stored one.
+"""Keep a table whose new rows have nearly all failed from replacing the stored one.
 
 Such failures have a common cause, such as a missing file or a server that refuses every request.
 They would otherwise remove their samples from all later tables, and only a retry would undo that.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import pyarrow as pa
 
@@ -18,44 +18,60 @@ from nextscale.pipelines.engine.pool import Retry
 NEARLY_ALL = 0.9
 MIN_FAILED = 10  # Fewer failures may simply be bad files.
 MAX_READ_PARTS = 8  # The errors of a large table are sampled.
-MAX_ERRORS = 1_000
+MAX_ERRORS = 1_000  # These errors decide which reason the message names.
 
 
-def refuse_failed_table(job: Job, parts: Sequence[Part]) -> None:
-    """Raise ConfirmationError if nearly all rows of a phase's new ``parts`` have failed.
+def refuse_failed_table(job: Job, parts: Sequence[Part], num_computed: int) -> None:
+    """Raise ConfirmationError if nearly all new rows of a phase have failed.
 
     The failed parts are removed, so that the next run computes them again. A table that has been
     accepted with such failures may grow without a question.
-    """
-    errors = _sample_common_errors(job, parts)
-    if not errors or (job.previous and _sample_common_errors(job, job.previous.parts)):
-        return
-    job.remove_unlisted(f"{job.phase.table}/{part.file}" for part in parts if part.num_failed)
 
-    reasons = Counter(f"{error['stage']}:{error['type']}" for error in errors)
-    [(reason, _)] = reasons.most_common(1)
-    example = next(item for item in errors if f"{item['stage']}:{item['type']}" == reason)
-    num_failed = sum(part.num_failed for part in parts)
-    num_rows = sum(part.num_rows for part in parts)
+    Args:
+        job: The phase, with the table's previous version.
+        parts: All parts of the new version.
+        num_computed: The rows that this run has computed. A resumed run has fewer than are new.
+    """
+    old_parts = job.previous.parts if job.previous else ()
+    old_rows, old_failed = _count_rows(old_parts)
+    all_rows, all_failed = _count_rows(parts)
+    num_new = max(all_rows - old_rows, num_computed)
+    num_errors = all_failed - old_failed
+    if not _are_nearly_all(num_errors, num_new) or _are_nearly_all(old_failed, old_rows):
+        return
+
+    # Rows that were rejected for their content have an error too, but do not count.
+    old_files = {part.file for part in old_parts}
+    failed_parts = [part for part in parts if part.num_failed and part.file not in old_files]
+    paths = [f"{job.phase.table}/{part.file}" for part in failed_parts]
+    sampled = paths[:: ceil_div(len(paths), MAX_READ_PARTS)]
+    tables = (job.storage.read_table(path, ["error"]) for path in sampled)
+    errors = pa.concat_tables(tables)["error"].drop_null()
+    failures = errors.filter(Retry().mask(errors))
+    num_rejected = round(num_errors * (1 - len(failures) / len(errors)))
+    num_failed = num_errors - num_rejected
+    if not _are_nearly_all(num_failed, num_new - num_rejected):
+        return
+
+    job.remove_unlisted(paths)
     raise ConfirmationError(
-        f"{job.phase.table} would lose {num_failed:,} of its {num_rows:,} rows, mostly as "
-        f"{reason} ({example['message']})",
+        f"{job.phase.table} would lose {num_failed:,} of {max(num_new, num_failed):,} new rows, "
+        f"mostly as {_describe_common_error(failures[:MAX_ERRORS].to_pylist())}",
         "remove the cause and run the command again",
     )
 
 
-def _sample_common_errors(job: Job, parts: Sequence[Part]) -> list[dict[str, str]]:
-    """Return some errors of a table if nearly all of its rows have failed, and otherwise none."""
-    num_failed = sum(part.num_failed for part in parts)
-    if num_failed < max(MIN_FAILED, NEARLY_ALL * sum(part.num_rows for part in parts)):
-        return []
+def _count_rows(parts: Collection[Part]) -> tuple[int, int]:
+    """Return the number of all rows, and the number of rows with an error."""
+    return sum(part.num_rows for part in parts), sum(part.num_failed for part in parts)
 
-    # `num_failed` includes the rows that were rejected for their content, which do not count.
-    filled = [part for part in parts if part.num_rows]
-    sampled = filled[:: ceil_div(len(filled), MAX_READ_PARTS)]
-    paths = (f"{job.phase.table}/{part.file}" for part in sampled)
-    errors = pa.concat_tables(job.storage.read_table(path, ["error"]) for path in paths)["error"]
-    failures = errors.filter(Retry().mask(errors))
-    is_common = len(failures) >= NEARLY_ALL * (len(failures) + errors.null_count)
-    is_large = len(failures) * len(filled) / len(sampled) >= MIN_FAILED
-    return failures[:MAX_ERRORS].to_pylist() if is_common and is_large else []
+
+def _are_nearly_all(num_failed: int, num_rows: int) -> bool:
+    return num_failed >= max(MIN_FAILED, NEARLY_ALL * num_rows)
+
+
+def _describe_common_error(errors: Sequence[dict[str, str]]) -> str:
+    """Return the most common stage and type of some errors, with one of their messages."""
+    reasons = [f"{error['stage']}:{error['type']}" for error in errors]
+    [(reason, _)] = Counter(reasons).most_common(1)
+    return f"{reason} ({errors[reasons.index(reason)]['message']})"

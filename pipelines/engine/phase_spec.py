@@ -108,7 +108,7 @@ class PhaseSpec:
     gpu_unit_rows: int | None = None
     # The workspace with the answers of models, if the table is in a temporary one.
     answers_in: Storage | None = None
-    # Whether to stop with a question if nearly all rows fail (see `failed_table`).
+    # Whether to stop with a question if nearly all new rows fail (see `failed_table`).
     needs_confirmation: bool = False
 
     @property

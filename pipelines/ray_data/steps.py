@@ -109,7 +109,7 @@ class Step:
     types: pa.Schema = field(default=pa.schema([]), compare=False)
     checks: tuple[RowCheck, ...] = field(default=(), compare=False)  # They inspect each block.
     # Tries the last operator on the first rows of each process.
-    trial: Callable[[pa.Table], None] | None = field(default=None, compare=False)
+    trial: Callable[[pa.Table], object] | None = field(default=None, compare=False)
     workspace: Storage | None = None  # If given, models' answers are found and stored there.
     folder: str = field(default_factory=os.getcwd)  # Relative paths of videos start here.
     token: uuid.UUID = field(default_factory=uuid.uuid4)  # It identifies the step in all processes.

@@ -139,7 +139,7 @@ def test_a_model_cannot_read_a_neighbour_that_its_identity_lacks(define, code):
         score(module.Net("net.onnx"))
 
 
-@pytest.mark.parametrize("name", ["heads", "heads/head.txt"])
+@pytest.mark.parametrize("name", ["heads/", "heads/head.txt"])
 def test_the_files_that_a_field_names_belong_to_the_model(define, name):
     module = define()
     Path("heads").mkdir()

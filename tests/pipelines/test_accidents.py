@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -28,6 +29,9 @@ def hide_logo(image, key, mask):
 def hide_all_logos(image, key, mask):
     np.load(mask)
     return hide_logo(image, key, mask)
+
+def hide_some_logos(image, key, mask):
+    return hide_all_logos(image, key, mask) if key.startswith("1") else image
 
 def add_noise(image):
     image[:8] = random.randrange(256)
@@ -119,7 +123,7 @@ def test_a_step_whose_rows_fail_changes_no_table_and_needs_no_retry(write_module
     write_recipe(scores=[{"name": "known", "operators": [operator]}])
     for _ in range(2):  # The next night must not continue with the failed rows.
         last_line = command(*NIGHTLY, status=2).splitlines()[-1]
-        assert "20 of its 20 rows, mostly as look_up:unknown (the table is missing)" in last_line
+        assert "20 of 20 new rows, mostly as look_up:unknown (the table is missing)" in last_line
     assert select("SELECT count(*) FROM documents") == [NUM_IMAGES]
 
     Path("table.csv").touch()
@@ -129,12 +133,55 @@ def test_a_step_whose_rows_fail_changes_no_table_and_needs_no_retry(write_module
 
 @pytest.mark.usefixtures("project")
 def test_a_source_of_mostly_bad_files_only_needs_one_confirmation():
-    write_tar("crawl/2.tar", range(20, 220), draw=lambda number: b"<html>")
-    assert "--yes" in command(*NIGHTLY, status=2)
-    command(*NIGHTLY, "--yes")
-    write_tar("crawl/3.tar", range(220, 240), draw=lambda number: b"<html>")
+    def add_bad_files(start, stop):
+        write_tar(f"crawl/{start}.tar", range(start, stop), draw=lambda number: b"<html>")
+
+    add_bad_files(20, 29)  # A few bad files are normal.
+    command(*NIGHTLY)
+    for start, stop in ((29, 39), (39, 220)):
+        add_bad_files(start, stop)
+        assert f"{stop - start} of {stop - start} new rows" in command(*NIGHTLY, status=2)
+        command(*NIGHTLY, "--yes")
+    add_bad_files(220, 240)  # By now, nearly all of the source is known to be bad.
     command(*NIGHTLY)
     assert count_packed() == NUM_IMAGES
+
+
+@pytest.mark.usefixtures("project")
+def test_a_new_transform_that_raises_for_several_images_asks(write_module):
+    write_recipe(with_mask(f"{write_module(TRANSFORMS)}:hide_some_logos"))
+    assert "FileNotFoundError" in command("curate", "crawl.yaml", status=2).splitlines()[-1]
+    command("curate", "crawl.yaml", "--yes")
+    write_tar("crawl/2.tar", [20])
+    command("curate", "crawl.yaml")
+    assert select("SELECT count(*) FROM documents WHERE error IS NULL") == [11]
+
+
+@pytest.mark.usefixtures("project")
+def test_a_file_is_found_next_to_the_recipe_and_an_export_survives_its_loss(
+    write_module, monkeypatch
+):
+    recipe = Path(write_recipe(with_mask(f"{write_module(TRANSFORMS)}:hide_all_logos"))).resolve()
+    np.save("logo.npy", np.eye(64, dtype=bool))
+    command("curate", recipe)
+    command("export", recipe, "--output", "export")
+    shards = list(Path("export").resolve().rglob("*.tar"))
+    write_tar("crawl/1.tar", range(10, 21))
+    monkeypatch.chdir("crawl")
+    command("curate", recipe)
+    assert (
+        sum(
+            select(
+                "SELECT rows_computed FROM runs WHERE \"table\" = 'documents/crawl'", "../workspace"
+            )
+        )
+        == 41
+    )
+
+    monkeypatch.setattr(np, "load", Mock(side_effect=PermissionError))
+    command("export", recipe, "--output", "../export", status=2)
+    assert shards
+    assert all(map(Path.exists, shards))
 
 
 @pytest.mark.parametrize("cause", ["rule", "disk"])
@@ -148,6 +195,7 @@ def test_removing_a_large_part_of_the_packs_needs_confirmation(cause):
             shutil.move("crawl/1.tar", "unmounted.tar")
 
     cause_accident()
+    assert "pack.outdated=remove and add --yes" in command("pack", "crawl.yaml", status=2)
     assert "10 of 20 documents" in command(*NIGHTLY, status=2).splitlines()[-1]
     assert count_packed() == NUM_IMAGES
 

@@ -281,6 +281,20 @@ def test_a_change_of_ours_replaces_no_text_without_a_question(server, monkeypatc
     assert server.take_count() == 0
 
 
+def test_status_blames_an_upgrade_that_counts_more_settings_and_not_the_user(server):
+    write_tar("crawl/0.tar", range(3))
+    with patch.object(Caption, "not_in_output", (*Caption.not_in_output, "answers_as")):
+        curate(server, captions={"answers_as": "seer-v2"})
+    [run] = Path("workspace/runs").glob("*-captions-*.json")
+    run.write_text(json.dumps(json.loads(run.read_text()) | {"versions": {}}))
+
+    assert re.search("captions/crawl +the upgrade .* request", command("status", "crawl.yaml"))
+    changed = command("status", "crawl.yaml", "captions.operator.temperature=1")
+    assert re.search("captions/crawl +its parameters", changed)
+    curate(server, captions={"answers_as": "seer-v2"})
+    assert server.take_count() == 3
+
+
 @pytest.mark.parametrize("source_name", ["crawl", "renamed"])
 def test_much_gpu_work_for_new_names_needs_confirmation(server, source_name):
     write_tar("crawl/0.tar", range(8))

@@ -21,6 +21,7 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.wording import count_of
 from nextscale.packing.index import top_file
 from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
@@ -129,7 +130,7 @@ class PackTable(PackPhase, Table):
         if prepared.earlier is not None:
             added = plan["num_packs"]
             total = prepared.earlier.num_rows
-            logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
+            logger.info(f"  {self.table:<28} {count_of(added, 'packs')} added to {total:,}")
         if metadata["num_displaced"]:
             logger.info(
                 f"  {self.table:<28} keeps {metadata['num_displaced']:,} samples that resampling "
@@ -168,13 +169,20 @@ class PackTable(PackPhase, Table):
             f"{len(outdated_documents):,} packed documents were since rejected, deleted or "
             "changed, or have too many repeats"
         )
+        may_ask = self.needs_confirmation and self.outdated in ("stop", "remove")
+        large_part = may_ask and _describe_large_part(storage, old, len(outdated_documents))
         if self.outdated == "stop":
+            fix = "pack.outdated=remove and add --yes" if large_part else "pack.outdated=remove"
             raise ConfigError(
-                f"{self.table}: {problem}. Set pack.outdated=remove, after which training can "
-                "continue, or see docs/guides/lifecycle.md"
+                f"{self.table}: {problem}. Set {fix}, after which training can continue, or see "
+                "docs/guides/lifecycle.md"
             )
-        if self.outdated == "remove" and self.needs_confirmation:
-            _refuse_large_removal(storage, old, len(outdated_documents))
+        if large_part:
+            raise ConfirmationError(
+                f"{self.table}: pack.outdated=remove would take {large_part} out of their packs, "
+                "because they have since failed or were rejected, deleted or changed",
+                "remove the cause. Failed rows then also need `nextscale workspace retry`",
+            )
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
         if self.outdated == "rebuild":
             return from_scratch, 0
@@ -256,16 +264,13 @@ class PackTable(PackPhase, Table):
             )
 
 
-def _refuse_large_removal(storage: Storage, packs: TableRecord, num_outdated: int) -> None:
-    """Raise ConfirmationError if the outdated documents are a large part of the packs."""
+def _describe_large_part(storage: Storage, packs: TableRecord, num_outdated: int) -> str:
+    """Return "N of M documents" if the outdated ones are a large part of the packs, or else ""."""
     if num_outdated < MIN_LARGE_REMOVAL:
-        return
+        return ""
     num_packed = count_packed(storage, packs)
-    if num_outdated > LARGE_FRACTION * num_packed:
-        raise ConfirmationError(
-            f"{packs.table}: pack.outdated=remove would take {num_outdated:,} of {num_packed:,} "
-            "documents out of their packs, because they were since rejected, deleted or changed",
-        )
+    is_large = num_outdated > LARGE_FRACTION * num_packed
+    return f"{num_outdated:,} of {num_packed:,} documents" if is_large else ""
 
 
 def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:

@@ -47,6 +47,7 @@ from nextscale.pipelines.tools.export.examples import (
     ExportJob,
     Inputs,
     Settings,
+    read_examples,
     row_schema,
 )
 from nextscale.pipelines.tools.export.file_names import (
@@ -175,6 +176,12 @@ def export_dataset(
             _check_overwrite(export, marker, sorted(edited.intersection(files_to_delete)))
         marker["edited"] = sorted(edited.difference(files_to_delete))
 
+        # A missing source or a broken transform must stop the export before it deletes a shard.
+        kept_lists = set(export.names(LISTS)) - incomplete.keys()
+        missing_jobs = [job for job in jobs if job.list_name not in kept_lists]
+        if files_to_delete and missing_jobs:
+            next(read_examples(inputs, missing_jobs[0]), None)
+
         if output:
             export.check(writable=True)
             remember_export(storage, export)  # This lets later takedowns find the folder.
@@ -183,8 +190,6 @@ def export_dataset(
             export.remove(path)
         save_names(export, jobs)
 
-        written = set(export.names(LISTS))
-        missing_jobs = [job for job in jobs if job.list_name not in written]
         if missing_jobs:
             with lazy_session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
                 _write_in_parallel(inputs, export, missing_jobs, progress_title=folder)

@@ -20,7 +20,7 @@ def result_lines(result: MixResult) -> Iterator[str]:
     if metadata["cut"]:
         yield f"{count_of(metadata['cut'], 'documents')} cut to fit into the packs"
     for record in filter(None, (result.packs, result.validation)):
-        yield f"{record.num_rows:,} packs in {result.workspace}/{record.table}"
+        yield f"{count_of(record.num_rows, 'packs')} in {result.workspace}/{record.table}"
     yield from mix_warnings(Storage(result.workspace), result.packs.table)
     if result.validation is None:
         yield "no validation packs: set or raise `hold_out` in the recipes of the datasets"

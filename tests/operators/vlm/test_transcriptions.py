@@ -136,3 +136,8 @@ def test_a_copy_of_the_prompt_must_state_whether_it_is_a_transcription(addition,
     invented = "A letter about the holidays of a family at the lake."
     assert check(invented, BREAD, style=find_style(transcription=True))["checks"] == ["unread"]
     assert check(invented, BREAD, style=find_style(transcription=False))["checks"] == []
+
+
+def test_a_transcription_beside_styles_is_refused():
+    with pytest.raises(ConfigError, match="move it into its style"):
+        Caption(engine="vllm", model="seer", styles=(PAGE,), transcription=True)

@@ -134,3 +134,12 @@ def test_a_server_that_answers_as_another_model_is_refused(
     refusal = pytest.raises(ConfigError, match="answers as `tiny-256m`, but `model` is `large-8b`")
     with refusal if is_refused else nullcontext():
         try_with(respond, model=model, answers_as=answers_as)
+
+
+@pytest.mark.parametrize("model", ["qwen", MODEL])
+def test_a_server_that_answers_as_another_variant_than_the_declared_one_is_refused(model):
+    def respond(request):
+        return 200, json.dumps(json.loads(answer_trial(request)) | {"model": "qwen-7b"}).encode()
+
+    with pytest.raises(ConfigError, match="answers as `qwen-7b`, but `answers_as` is `qwen-72b`"):
+        try_with(respond, model=model, answers_as="qwen-72b")
