@@ -123,7 +123,7 @@ def test_gc_removes_unused_files_unless_it_is_a_dry_run(
         assert main(command) == 0
         output = capsys.readouterr().out
         # The first line of the summary has the table and its number of removed files.
-        assert output.split()[:3] == ["samples/s", "1", "files"]
+        assert output.split()[:3] == ["samples/s", "1", "file"]
         assert names(storage) == {"_table.json", "a-00000-0123456789ab.pq"}
 
     # A missing workspace gives the exit status 2.

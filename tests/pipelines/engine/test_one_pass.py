@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+import traceback
 from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import count
@@ -53,7 +54,7 @@ RULES = [{"name": "narrow", "keep": "WIDTH >= 83 -- px"}, {"name": "dark", "keep
 
 @dataclass(frozen=True)
 class Mean(Operator):
-    """A model that logs the width of each image, and ends its process at one width."""
+    """A model that logs the width of each image after its trial, and crashes at one width."""
 
     reads = ("image", "error")
     version = 1
@@ -78,8 +79,9 @@ class Mean(Operator):
         widths = [image.shape[1] for image in images if image is not None]
         if self.fatal_width in widths:
             os._exit(1)
+        is_trial = any(frame.name == "try_step" for frame in traceback.extract_stack())
         with open(self.log, "a") as file:
-            file.writelines(f"{width}\n" for width in widths)
+            file.writelines(f"{width}\n" for width in widths if not is_trial)
         means = [None if image is None else image.mean() for image in images]
         return batch.append_column(self.name, pa.array(means, pa.float64()))
 

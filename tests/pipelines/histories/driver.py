@@ -49,6 +49,7 @@ NOTHING_TO_WRITE = ("no documents", "no document for training", "selects none", 
 NOT_UNIQUE = "is not unique"
 REFERENCE = "reference"
 OUTAGE = "has not answered for"
+LARGE_REMOVAL = "out of their packs"
 
 _REFUSALS = (
     *NOTHING_TO_WRITE,
@@ -120,6 +121,9 @@ class Driver:
             raise KeyboardInterrupt
         if not status:
             return ""
+        if LARGE_REMOVAL in self.output:  # In so small a dataset, a few documents are a large part.
+            error = self.try_command("pack", *options, "--allow-empty", "--yes", recipe=recipe)
+            return error if command == "pack" else self.try_command(command, *options)
         error = f"{command} failed: {output.getvalue()}"
         assert any(message in error for message in _REFUSALS), error
         return error

@@ -139,7 +139,7 @@ def test_references_and_pixels_give_the_same_bytes_in_a_random_history(seed):
         for options, output in (((), "referred"), (STORED, "copied")):
             if night == 1:
                 command("forget", recipe, *options, "--where", "width = 901")
-            command("pack", recipe, *options)
+            command("pack", recipe, *options, "--yes")
             for size in ("level", "original") if night else ():
                 command("export", recipe, *options, "--images", size, "-o", f"{output}/{size}")
 

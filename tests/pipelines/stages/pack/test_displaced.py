@@ -64,7 +64,7 @@ def test_displaced_documents_stay_until_they_are_removed(displaced) -> None:
     command("report", "pool.yaml")
     assert "⚠ 60.0%" in Path("workspace/report.html").read_text()
 
-    assert "warning" not in command("pack", "pool.yaml", "pack.outdated=remove")
+    assert "warning" not in command("pack", "pool.yaml", "pack.outdated=remove", "--yes")
     assert packed_ids() == current_ids()
     assert not displaced_samples()
     assert "| topic 1 | 20.0% | 20.0% |" in Path(PACKS, "README.md").read_text()
