@@ -64,6 +64,7 @@ class Manifest:
     selected: str  # The folder that `selection.select_documents` has written.
     component: int  # Index of the component in its mixture.
     limits: Limits
+    name: str = ""  # The component's name, for the progress line.
 
     def write_epoch(self, epoch: int, blocks: Sequence[tuple[Block, int]]) -> Epoch:
         """Slice and shuffle the documents for one epoch, unless an earlier run has done so.
@@ -117,8 +118,7 @@ class Manifest:
                 batch_blocks = [blocks[index][0] for index in batch]
                 tasks.append((self, epoch, path, batch_blocks, num_ranges))
 
-        table = "/".join(self.folder.split("/")[:2])
-        progress = Progress(f"{table}, shuffling", len(tasks), "tasks")
+        progress = Progress(f"shuffle of {self.name}", len(tasks), "tasks")
         for error_message in parallel_map(_write_slices, tasks):
             if error_message:
                 raise ConfigError(error_message)

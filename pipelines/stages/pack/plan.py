@@ -112,7 +112,8 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
 
     def write_epoch(number: int, epoch: int) -> Epoch:
         folder = selected_folder(phase, number)
-        manifest = Manifest(storage, folder.rpartition("/")[0], folder, number, limits)
+        name = phase.components[number].name
+        manifest = Manifest(storage, folder.rpartition("/")[0], folder, number, limits, name)
         return manifest.write_epoch(epoch, selected[number])
 
     # The size of a component's first epoch shows how many epochs it needs.
