@@ -80,7 +80,7 @@ KEYS: dict[Kind, str] = {
     "semantic": "sample_id",
 }
 ALL_GATE = "all"  # See `Duplicates.gate`.
-VERSION = 7  # Increase it when the algorithm changes, so that tables are recomputed.
+VERSION = 8  # Increase it when the algorithm changes, so that tables are recomputed.
 
 
 @dataclass(frozen=True, kw_only=True)
