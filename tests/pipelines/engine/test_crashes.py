@@ -2,6 +2,7 @@
 
 import os
 import sys
+import traceback
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -49,7 +50,7 @@ class Numbers:
 
 @dataclass(frozen=True)
 class Twice(Operator):
-    """A model that logs its batches, and ends its process at some numbers in each step."""
+    """A model that logs its batches after its trial, and crashes at some numbers in each step."""
 
     reads = ("id", "error")
     writes = pa.schema([SCHEMA.field("twice")])
@@ -73,7 +74,8 @@ class Twice(Operator):
         return numbers
 
     def infer(self, batch, numbers, stages="staged"):
-        with open(self.log, "a") as file:
+        is_trial = any(frame.name == "try_step" for frame in traceback.extract_stack())
+        with open(os.devnull if is_trial else self.log, "a") as file:
             file.write(f"{stages} {batch['id'][0]} {len(batch)}\n")
         self.crash_if({*numbers} & {*self.bad} or len(batch) > self.max_rows)
         return batch.append_column("twice", pa.array([n and 2 * n for n in numbers], pa.int64()))
