@@ -32,6 +32,8 @@ def refuse_failed_table(job: Job, parts: Sequence[Part], num_computed: int) -> N
         parts: All parts of the new version.
         num_computed: The rows that this run has computed. A resumed run has fewer than are new.
     """
+    if job.previous and any(operator.asks_server for operator in job.phase.operators):
+        return  # A model that has worked may rightly refuse all images of a new shard.
     old_parts = job.previous.parts if job.previous else ()
     old_rows, old_failed = _count_rows(old_parts)
     all_rows, all_failed = _count_rows(parts)
