@@ -114,11 +114,8 @@ def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -
         if old is None or not _selects_otherwise(storage, old, settings):
             continue
         effects = ["pay for requests about newly selected samples"] if asks_model else []
-        effects += (
-            ["change the packs, which needs pack.outdated=remove"]
-            if packs_of(storage, dataset)
-            else []
-        )
+        if packs_of(storage, dataset):
+            effects.append("change the packs, which needs pack.outdated=remove")
         if effects:
             costs[old.table] = (
                 f"{UPGRADE} resamples {dataset} differently, so the run would "

@@ -171,18 +171,21 @@ class Job:
 
     def remove(self, number: int) -> None:
         """Remove the file that this run has written for a part, and the digests of its rows."""
-        path = self.part_path(number)
+        self._remove_part(self.part_path(number))
+
+    def _remove_part(self, path: str) -> None:
         self.storage.remove(path_of(path))
         self.storage.remove(path)
 
     def remove_unlisted(self, paths: Iterable[str]) -> None:
         """Remove the files of some parts, unless a stored version of the table lists them."""
         unlisted = set(paths)
-        for version in load_versions(self.storage, self.phase.table).values() if unlisted else ():
+        if not unlisted:
+            return
+        for version in load_versions(self.storage, self.phase.table).values():
             unlisted.difference_update(version.paths())
         for path in unlisted:
-            self.storage.remove(path_of(path))
-            self.storage.remove(path)
+            self._remove_part(path)
 
     def units(self, number: int) -> str:
         """Return the temporary folder for the units (separately saved row chunks) of a part.

@@ -3,10 +3,8 @@
 import json
 import math
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
-from http.server import BaseHTTPRequestHandler, HTTPServer, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 from types import ModuleType
@@ -22,16 +20,9 @@ from nextscale.lab.reinforce.reward_operators import RewardOperators
 from nextscale.lab.reinforce.reward_server import create_server
 from nextscale.lab.reinforce.rewards import RatedGroup, check_rewards, rate_images
 from nextscale.pipelines.tools.commands.cli import main
+from tests.guides.stand_ins import running
 
 IMAGES = [np.full((32, 32, 3), value, np.uint8) for value in (0, 250)]
-
-
-@contextmanager
-def running(server: HTTPServer) -> Iterator[str]:
-    with server:
-        Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_address[1]}"
-        server.shutdown()
 
 
 class Unreliable(BaseHTTPRequestHandler):
