@@ -12,6 +12,7 @@ import pyarrow as pa
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.tables.records import Part
+from nextscale.operators.vlm.answer_watch import MIN_USABLE
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.pool import Retry
 
@@ -32,10 +33,11 @@ def refuse_failed_table(job: Job, parts: Sequence[Part], num_computed: int) -> N
         parts: All parts of the new version.
         num_computed: The rows that this run has computed. A resumed run has fewer than are new.
     """
-    if job.previous and any(operator.asks_server for operator in job.phase.operators):
-        return  # A model that has worked may rightly refuse all images of a new shard.
     old_parts = job.previous.parts if job.previous else ()
     old_rows, old_failed = _count_rows(old_parts)
+    asks_server = any(operator.asks_server for operator in job.phase.operators)
+    if asks_server and old_rows - old_failed >= MIN_USABLE:
+        return  # A model that has worked may rightly refuse all images of a new shard.
     all_rows, all_failed = _count_rows(parts)
     num_new = max(all_rows - old_rows, num_computed)
     num_errors = all_failed - old_failed

@@ -171,6 +171,17 @@ def test_a_shard_of_refused_images_only_stops_a_model_that_has_never_worked(refu
     assert count_generated() == 30
 
 
+def test_a_few_earlier_answers_do_not_prove_that_a_model_works():
+    def respond(request):
+        return (400, b"Policy.") if number_of(request) >= 3 else (200, completion(TEXT))
+
+    with chat_server(respond) as url:
+        write_tar("pool/1.tar", range(3))
+        command("curate", write_recipe(url))
+        write_tar("pool/2.tar", range(3, 23))
+        assert "20 of 20 new rows" in command("curate", "pool.yaml", status=2)
+
+
 def test_a_server_that_stops_passing_the_images_stops_the_run():
     blind = "I'm sorry, but I cannot see any image. Please attach it."
     with chat_server(
