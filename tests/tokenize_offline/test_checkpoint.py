@@ -14,9 +14,12 @@ from safetensors.torch import load_file, save_file
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.operator import prepare_operators
 from nextscale.tokenize_offline import checkpoint
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 SMALL = TokenizerSettings(
     num_codes=32, encoder_channels=(8, 8, 8), decoder_channels=(8, 8, 8), semantic_channels=(8, 8)
@@ -192,6 +195,15 @@ def test_a_failed_save_keeps_the_previous_weights_and_settings(tmp_path: Path) -
         checkpoint.save(other_tokenizer, path)
     assert checkpoint.identity(path) == identity_before
     checkpoint.load(path)
+
+
+def test_a_node_without_the_files_is_found_before_the_work(tmp_path: Path) -> None:
+    path = saved(tmp_path)
+    operator = ExtractCodes(tokenizer=Nextscale(str(path)), level=64)
+    prepare_operators([operator])
+    path.unlink()
+    with pytest.raises(ConfigError, match="does not exist"):
+        prepare_operators([operator])
 
 
 def test_the_codebook_alone_equals_that_of_the_whole_tokenizer() -> None:

@@ -42,6 +42,10 @@ class Nextscale:
     def identity(self) -> str:
         return checkpoint.identity(self.weights)
 
+    def prepare(self) -> None:
+        """Raise ConfigError if this node lacks the files of the tokenizer."""
+        checkpoint.read_settings(self.weights)
+
     def load_codebook(self) -> "Codebook":
         """Return the codebook on the CPU, without loading the encoders and decoders."""
         return checkpoint.load_codebook(self.weights)
