@@ -72,7 +72,8 @@ _OWN = "_own_"
 # These keyword arguments go to `map_batches`, unless the stage's section has a key of this name.
 RAY_OPTIONS = frozenset(
     "num_cpus num_gpus memory resources accelerator_type label_selector runtime_env compute "
-    "concurrency max_retries retry_exceptions scheduling_strategy batch_size".split()
+    "concurrency max_retries retry_exceptions scheduling_strategy fallback_strategy max_calls "
+    "batch_size".split()
 )
 
 _tried_steps: set[uuid.UUID] = set()

@@ -340,7 +340,7 @@ class CountsLoads(Operator):
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-@pytest.mark.parametrize("options", [{}, {"num_gpus": 1}])
+@pytest.mark.parametrize("options", [{"max_calls": 0}, {"num_gpus": 1}])
 def test_score_images_marks_bad_rows_and_loads_a_model_once_per_process(photos, options):
     files = [(photos / "rocket.jpg").read_bytes()] * 10 + [b"<html>", None]
     # The input has a column `width` with a dummy value, which the real width must replace.
