@@ -253,11 +253,13 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
     try:
         _check_port(address)
         with _copied_code(modules) as folders:
-            runtime_env = {
+            runtime_env: dict[str, Any] = {
                 "py_modules": [*job_environment.get("py_modules", ()), *folders],
                 "env_vars": environment,
                 "excludes": [],  # The job's patterns are only meant for its own files.
             }
+            if RAY_JOB not in os.environ:  # Ray gives the workers of a job its working directory.
+                runtime_env["worker_process_setup_hook"] = _follow_into(os.getcwd())
             _init(address=address, runtime_env=runtime_env)
     except (OSError, RuntimeError, ValueError) as error:
         # Ray hides the real reason, such as a version mismatch, in `__cause__`.
@@ -266,6 +268,16 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
             f"cannot join a Ray cluster at `{address}` ({reason}): start it with `ray start "
             "--head`, set RAY_AUTH_MODE=token if it needs a token, or omit --ray to run here"
         ) from None
+
+
+def _follow_into(folder: str) -> Callable[[], None]:
+    """Return a function that makes a worker's relative paths start where those of the driver do."""
+
+    def enter_folder() -> None:
+        with suppress(OSError):  # A node only needs the folder if the recipe names files in it.
+            os.chdir(folder)
+
+    return enter_folder
 
 
 def _hub_token() -> dict[str, str]:

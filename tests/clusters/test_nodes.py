@@ -1,5 +1,6 @@
 """A Ray cluster of three hosts, whose workers lack the driver's folder and credentials."""
 
+import os
 import signal
 import time
 
@@ -15,12 +16,13 @@ from tests.model_hub import TOKEN, serve_hub
 pytestmark = pytest.mark.integration
 
 FROM_THE_HUB = """
+import os
 import pyarrow as pa
 from nextscale.infra.networks.hub import find_checkpoint
 
 def size(batch):
     folder = find_checkpoint("lab/gated").download(also=("config.json",))
-    size = (folder / "model.safetensors").stat().st_size
+    size = (folder / "model.safetensors").stat().st_size + os.path.getsize({shared_file!r})
     return batch.append_column("weight_bytes", pa.array([size] * len(batch), pa.int32()))
 """
 
@@ -96,7 +98,7 @@ def test_a_run_that_loses_the_head_of_its_cluster_fails_and_releases_its_leases(
 
 
 @pytest.mark.nightly
-def test_workers_download_a_gated_model_with_the_token_of_the_driver(
+def test_workers_use_the_token_and_the_relative_paths_of_the_driver(
     tmp_path, bucket, workspace, hosts, curate
 ):
     (tmp_path / "model").mkdir()
@@ -104,11 +106,14 @@ def test_workers_download_a_gated_model_with_the_token_of_the_driver(
     (tmp_path / "model/model.safetensors").write_bytes(b"weights")
     # Only the driver can read this token, because `tmp_path` is hidden from the workers.
     (tmp_path / "token").write_text(TOKEN)
-    (tmp_path / "my_model.py").write_text(FROM_THE_HUB)
+    # All hosts see this file, but Ray has started in another folder than the command.
+    (hosts.folder / "shared").write_bytes(b"abc")
+    shared_file = os.path.relpath(hosts.folder / "shared", tmp_path)
+    (tmp_path / "my_model.py").write_text(FROM_THE_HUB.format(shared_file=shared_file))
     operator = {"use": "my_model:size", "reads": ["width"], "columns": {"weight_bytes": "int32"}}
     scores = [{"name": "model", "operators": [operator]}]
-    # The file of the weights has 7 bytes, so the rule keeps all 12 images of the recipe.
-    rules = [{"name": "weights", "keep": "weight_bytes = 7"}]
+    # The two files have 10 bytes, so the rule keeps all 12 images of the recipe.
+    rules = [{"name": "weights", "keep": "weight_bytes = 10"}]
     write_recipe(tmp_path, bucket, scores=scores, decide={"rules": rules})
     with serve_hub(tmp_path / "cache", hosts.gateway) as hub:
         hub.publish("lab/gated", tmp_path / "model")
