@@ -14,7 +14,7 @@ from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.tables.records import Part
 from nextscale.operators.vlm.answer_watch import MIN_USABLE
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.pool import Retry, count_failed
 
 NEARLY_ALL = 0.9
 MIN_FAILED = 10  # Fewer failures may simply be bad files.
@@ -41,28 +41,43 @@ def refuse_failed_table(job: Job, parts: Sequence[Part], num_computed: int) -> N
     all_rows, all_failed = _count_rows(parts)
     num_new = max(all_rows - old_rows, num_computed)
     num_errors = all_failed - old_failed
-    if not _are_nearly_all(num_errors, num_new) or _are_nearly_all(old_failed, old_rows):
+    if not _are_nearly_all(num_errors, num_new):
         return
 
     # Rows that were rejected for their content have an error too, but do not count.
     old_files = {part.file for part in old_parts}
-    failed_parts = [part for part in parts if part.num_failed and part.file not in old_files]
-    paths = [f"{job.phase.table}/{part.file}" for part in failed_parts]
-    sampled = paths[:: ceil_div(len(paths), MAX_READ_PARTS)]
-    tables = (job.storage.read_table(path, ["error"]) for path in sampled)
-    errors = pa.concat_tables(tables)["error"].drop_null()
-    failures = errors.filter(Retry().mask(errors))
-    num_rejected = round(num_errors * (1 - len(failures) / len(errors)))
+    new_parts = [part for part in parts if part.file not in old_files]
+    _, old_rejected = _sample_failures(job, old_parts)
+    failures, rejected_in_new_parts = _sample_failures(job, new_parts)
+    if _are_nearly_all(old_failed - old_rejected, old_rows - old_rejected):
+        return
+    # A new part repeats the rejections of the old part that it replaces.
+    files = {part.file for part in parts}
+    _, rejected_before = _sample_failures(job, [old for old in old_parts if old.file not in files])
+    num_rejected = max(0, rejected_in_new_parts - rejected_before)
     num_failed = num_errors - num_rejected
-    if not _are_nearly_all(num_failed, num_new - num_rejected):
+    if not failures or not _are_nearly_all(num_failed, num_new - num_rejected):
         return
 
-    job.remove_unlisted(paths)
+    job.remove_unlisted(f"{job.phase.table}/{part.file}" for part in new_parts if part.num_failed)
     raise ConfirmationError(
         f"{job.phase.table} would lose {num_failed:,} of {max(num_new, num_failed):,} new rows, "
-        f"mostly as {_describe_common_error(failures[:MAX_ERRORS].to_pylist())}",
+        f"mostly as {_describe_common_error(failures)}",
         "remove the cause and run the command again",
     )
+
+
+def _sample_failures(job: Job, parts: Collection[Part]) -> tuple[list[dict[str, str]], int]:
+    """Return the errors of some failed rows, and estimate how many rows were only rejected."""
+    paths = [f"{job.phase.table}/{part.file}" for part in parts if part.num_failed]
+    if not paths:
+        return [], 0
+    sampled = paths[:: ceil_div(len(paths), MAX_READ_PARTS)]
+    rows = pa.concat_tables(job.storage.read_table(path, ["error"]) for path in sampled)
+    failures = rows["error"].filter(Retry().mask(rows["error"]))
+    _, num_errors = _count_rows(parts)
+    num_rejected = round(num_errors * (1 - len(failures) / max(1, count_failed(rows))))
+    return failures[:MAX_ERRORS].to_pylist(), num_rejected
 
 
 def _count_rows(parts: Collection[Part]) -> tuple[int, int]:

@@ -1,5 +1,6 @@
 """No single mistake empties a dataset, and after its repair a run continues with what it has."""
 
+import io
 import shutil
 from pathlib import Path
 from unittest.mock import Mock
@@ -7,6 +8,7 @@ from unittest.mock import Mock
 import numpy as np
 import pyarrow as pa
 import pytest
+from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import PluginError
@@ -32,6 +34,9 @@ def hide_all_logos(image, key, mask):
 
 def hide_some_logos(image, key, mask):
     return hide_all_logos(image, key, mask) if key.startswith("1") else image
+
+def hide_new_logos(image, key, mask):
+    return hide_all_logos(image, key, mask) if key.startswith("new") else image
 
 def add_noise(image):
     image[:8] = random.randrange(256)
@@ -145,6 +150,19 @@ def test_a_source_of_mostly_bad_files_only_needs_one_confirmation():
     add_bad_files(220, 240)  # By now, nearly all of the source is known to be bad.
     command(*NIGHTLY)
     assert count_packed() == NUM_IMAGES
+
+
+def test_many_small_images_do_not_excuse_the_failures_of_new_ones(write_module):
+    def draw_mostly_small(number):
+        image = Image.open(io.BytesIO(draw_png(number)))
+        file = io.BytesIO()
+        image.resize((40, 40) if number else image.size).save(file, "PNG")
+        return file.getvalue()
+
+    write_tar("crawl/0.tar", range(20), draw=draw_mostly_small)
+    command("curate", write_recipe(with_mask(f"{write_module(TRANSFORMS)}:hide_new_logos")))
+    write_tar("crawl/new.tar", range(20, 32))
+    assert "12 of 12 new rows" in command("curate", "crawl.yaml", status=2)
 
 
 @pytest.mark.usefixtures("project")
