@@ -133,7 +133,7 @@ def tokenize_and_pack(
     names = _selective_components(mixture, recipes)
     stored_fractions = _stored_fractions(mixture)
     if not names or (not stored_fractions and _has_packs(mixture, components, recipes)):
-        return _pack(mixture, components, recipes)
+        return _pack(mixture, components, recipes, yes=yes)
 
     fractions = _first_fractions(mixture, components, names)
     if _has_packs(mixture, _with_prefixes(mixture, components, stored_fractions), recipes):
@@ -151,7 +151,9 @@ def tokenize_and_pack(
             documents = documents | _tokenize(recipe, needing, selections, yes=yes)
         components = select(documents)
         try:
-            result = _pack(mixture, _with_prefixes(mixture, components, fractions), recipes)
+            result = _pack(
+                mixture, _with_prefixes(mixture, components, fractions), recipes, yes=yes
+            )
         except ShortPrefixError as error:
             fractions |= error.fractions
             names = list(error.fractions)
@@ -286,12 +288,12 @@ def hold_out(
 
 
 def _pack(
-    mixture: Mixture, components: list[PackComponent], recipes: Mapping[str, Recipe]
+    mixture: Mixture, components: list[PackComponent], recipes: Mapping[str, Recipe], *, yes: bool
 ) -> MixResult:
     """Write the training and the validation packs from tokens that are up to date."""
     storage = mixture.storage
     table = _describe_packs(mixture, components, recipes)
-    packs = materialize(storage, table)
+    packs = materialize(storage, replace(table, needs_confirmation=not yes))
 
     validation = None
     held_out_packs = validation_table(storage, table)

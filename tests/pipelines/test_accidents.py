@@ -1,6 +1,7 @@
 """No single mistake empties a dataset, and after its repair a run continues with what it has."""
 
 import io
+import json
 import shutil
 from pathlib import Path
 from unittest.mock import Mock
@@ -70,8 +71,8 @@ def write_recipe(*transforms, **sections):
     return save_recipe("crawl", "webdataset", documents=documents, **MOSAIC, **sections)
 
 
-def count_packed():
-    packs = nextscale.open_packs("workspace/packs/crawl-64")
+def count_packed(name="crawl-64"):
+    packs = nextscale.open_packs(f"workspace/packs/{name}")
     return sum(len(packs[number].documents) for number in range(len(packs)))
 
 
@@ -213,7 +214,8 @@ def test_removing_a_large_part_of_the_packs_needs_confirmation(cause):
             shutil.move("crawl/1.tar", "unmounted.tar")
 
     cause_accident()
-    assert "pack.outdated=remove and add --yes" in command("pack", "crawl.yaml", status=2)
+    for options in ((), ("--yes",)):
+        assert "remove and add --yes" in command("pack", "crawl.yaml", *options, status=2)
     assert "10 of 20 documents" in command(*NIGHTLY, status=2).splitlines()[-1]
     assert count_packed() == NUM_IMAGES
 
@@ -226,3 +228,27 @@ def test_removing_a_large_part_of_the_packs_needs_confirmation(cause):
     cause_accident()
     command(*NIGHTLY, "--yes")
     assert count_packed() == NUM_IMAGES // 2
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "crawl.yaml pack.outdated=remove pack.drop_captions=0.2",
+        "crawl.yaml pack.outdated=rebuild",
+        "crawl.yaml pack.mode=rebuild",
+        "mix.yaml",
+    ],
+)
+@pytest.mark.usefixtures("project")
+def test_replacing_packs_by_much_smaller_ones_needs_confirmation(arguments):
+    component = {"name": "images", "recipe": "crawl.yaml", "share": 1}
+    mixture = {"kind": "mixture", "name": "mix", "workspace": "workspace"}
+    Path("mix.yaml").write_text(json.dumps(mixture | {"components": [component]}))
+    name = "mix" if arguments == "mix.yaml" else "crawl-64"
+    command("pack", arguments.split()[0])
+
+    shutil.move("crawl/1.tar", "unmounted.tar")
+    assert "10 of 20 documents" in command("pack", *arguments.split(), status=2).splitlines()[-1]
+    assert count_packed(name) == NUM_IMAGES
+    command("pack", *arguments.split(), "--yes")
+    assert count_packed(name) == NUM_IMAGES // 2

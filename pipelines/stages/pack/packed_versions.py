@@ -103,6 +103,8 @@ def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent
 def count_packed(storage: Storage, packs: TableRecord) -> int:
     """Return the number of distinct documents in a dataset's packs."""
     files = [file for sizes in list_version_files(storage, packs).values() for file in sizes]
+    if not files:
+        return 0
     with databases.borrow(storage) as con:
         query = f"SELECT count(*) FROM {scan_files(storage, files)} WHERE repeat = 0"
         [(count,)] = con.execute(query).fetchall()

@@ -53,6 +53,7 @@ logger = logging.getLogger(__name__)
 # A night rarely changes this fraction of the documents, so a run asks before it removes more.
 LARGE_FRACTION = 0.25
 MIN_LARGE_REMOVAL = 5
+REMOVE_CAUSE = "remove the cause. Failed rows then also need `nextscale workspace retry`"
 
 
 @dataclass(frozen=True)
@@ -113,6 +114,8 @@ class PackTable(PackPhase, Table):
             parts = (*parts, Part(index, plan["num_packs"]))
 
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
+        if self.needs_confirmation and old is not None and prepared.earlier is None:
+            self._refuse_shrinking(storage, old, record)
         if self.append:
             # Record which inputs are fully packed, so that the next run can skip them.
             store_complete(storage, record, self.components[0])
@@ -169,19 +172,18 @@ class PackTable(PackPhase, Table):
             f"{len(outdated_documents):,} packed documents were since rejected, deleted or "
             "changed, or have too many repeats"
         )
-        may_ask = self.needs_confirmation and self.outdated in ("stop", "remove")
-        large_part = may_ask and _describe_large_part(storage, old, len(outdated_documents))
+        large_part = _describe_large_part(storage, old, len(outdated_documents))
         if self.outdated == "stop":
             fix = "pack.outdated=remove and add --yes" if large_part else "pack.outdated=remove"
             raise ConfigError(
                 f"{self.table}: {problem}. Set {fix}, after which training can continue, or see "
                 "docs/guides/lifecycle.md"
             )
-        if large_part:
+        if large_part and self.needs_confirmation and self.outdated == "remove":
             raise ConfirmationError(
                 f"{self.table}: pack.outdated=remove would take {large_part} out of their packs, "
                 "because they have since failed or were rejected, deleted or changed",
-                "remove the cause. Failed rows then also need `nextscale workspace retry`",
+                REMOVE_CAUSE,
             )
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
         if self.outdated == "rebuild":
@@ -197,6 +199,19 @@ class PackTable(PackPhase, Table):
         records.save_record(storage, old)
         remove_outdated(storage, old, outdated_documents)
         return replace(self, earlier=old, num_purges=from_scratch.num_purges + 1), 0
+
+    def _refuse_shrinking(self, storage: Storage, old: TableRecord, new: TableRecord) -> None:
+        """Raise ConfirmationError if rewritten packs lack a large part of the documents."""
+        if self.num_tokens is not None or self.exclude or self.components[0].is_validation:
+            return  # A setting decides the size of these packs.
+        num_lost = count_packed(storage, old) - count_packed(storage, new)
+        large_part = _describe_large_part(storage, old, num_lost)
+        if large_part:
+            raise ConfirmationError(
+                f"{self.table} would shrink by {large_part}, because they have failed, or were "
+                "rejected, deleted or held out",
+                REMOVE_CAUSE,
+            )
 
     def _continues(self, old: TableRecord) -> bool:
         """Return whether appending is on, and ``old`` has the same settings and tokenizers."""

@@ -180,7 +180,7 @@ def test_a_takedown_removes_the_topic_of_a_sample_from_the_mix() -> None:
 
 @pytest.mark.usefixtures("without_summaries")
 def test_a_displaced_document_is_outdated_if_it_is_held_out(displaced) -> None:
-    command("pack", write_recipe(hold_out=0.3))
+    command("pack", write_recipe(hold_out=0.3), "--yes")
     held_out = "SELECT doc_id FROM results SEMI JOIN held_out USING (sample_id)"
     assert displaced & set(select(held_out))
     assert set(packed_ids()).isdisjoint(select(held_out))
