@@ -15,12 +15,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import as_written
 from nextscale.operators.metadata_fields import text_at
 
 PROMPTS = Path(__file__).parent / "prompts"
 COLUMNS = ("caption", "key", "source", "metadata", "topic", "ocr_text")
 """Columns that a variable can name."""
 
+# A file's name ends in ".txt", or is a single word with another suffix, such as "prompts/long.md".
+_FILE_NAME = re.compile(r".*\.txt|[\w./~-]+\.[a-z][a-z0-9]*")
 _VARIABLE = re.compile(r"\{(\w+)((?:\.[^{}|.\n]+)*)(?:\|([^{}\n]*))?\}")
 
 
@@ -33,12 +36,12 @@ class FilledPrompt(NamedTuple):
 
 
 def read_prompt(prompt: str) -> str:
-    """Return ``prompt``, or the contents of the ``.txt`` file that it names.
+    """Return ``prompt``, or the contents of the file that it names.
 
     The file is looked up as a path and then in the folder `prompts`. Raises ConfigError for a
     missing file, an empty prompt or an unknown variable.
     """
-    if prompt.endswith(".txt") and "\n" not in prompt:
+    if _FILE_NAME.fullmatch(as_written(prompt)):
         candidates = (Path(prompt), PROMPTS / prompt)
         path = next((file for file in candidates if file.is_file()), None)
         if path is None:
@@ -48,7 +51,7 @@ def read_prompt(prompt: str) -> str:
 
     prompt = prompt.strip()
     if not prompt:
-        raise ConfigError("the prompt is empty. Set it to a text or a .txt file.")
+        raise ConfigError("the prompt is empty. Set it to a text or a file.")
 
     for variable in _VARIABLE.finditer(prompt):
         column, path_in_column, _ = variable.groups()

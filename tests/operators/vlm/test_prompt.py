@@ -25,8 +25,16 @@ def test_a_prompt_can_be_a_text() -> None:
     assert read_prompt(' Say {caption} as {"text": 1}.\n') == 'Say {caption} as {"text": 1}.'
 
 
-def test_a_prompt_can_be_a_file(tmp_path: Path) -> None:
-    path = tmp_path / "mine.txt"
+@pytest.mark.parametrize(
+    "text", ["Describe.", "<CAPTION>", "{metadata.title}", "Describe photo.jpg", "描述。"]
+)
+def test_a_short_text_is_not_taken_for_a_file(text: str) -> None:
+    assert read_prompt(text) == text
+
+
+@pytest.mark.parametrize("name", ["mine.txt", "my prompt.txt", "mine.md", "mine.j2"])
+def test_a_prompt_can_be_a_file(tmp_path: Path, name: str) -> None:
+    path = tmp_path / name
     path.write_text("Beschreibe das Bild kürzer.\n", encoding="utf-8")
     assert read_prompt(str(path)) == "Beschreibe das Bild kürzer."
 
@@ -155,6 +163,7 @@ def test_variables_can_be_removed_from_a_prompt() -> None:
     ("prompt", "message"),
     [
         ("missing.txt", "missing.txt does not exist. Included prompts: caption.txt,"),
+        ("prompts/missing.md", "prompts/missing.md does not exist"),
         (" \n", "the prompt is empty"),
         ("A {captoin}", "unknown variable {captoin} in the prompt. Use {caption}, {key},"),
         ("A {caption.first}", "unknown variable {caption.first} in the prompt"),
