@@ -1,11 +1,13 @@
 """Answer a stream of questions: from the workspace, from an open request, or by a new request."""
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import cache
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import UnusableAnswersError
@@ -24,6 +26,8 @@ from nextscale.operators.vlm.stored_answers import (
     select_answers,
     without_discarded,
 )
+
+logger = logging.getLogger(__name__)
 
 
 class Asked(NamedTuple):
@@ -64,9 +68,20 @@ def _add_undeclared_answers(
         for row in without_discarded(undeclared[undeclared_key]):
             name = str(row["model"] or question.answers_as)
             if is_expected_model(name, question.parameters["model"], question.answers_as):
+                if name != question.answers_as:
+                    _warn_of_other_name(name, question.answers_as)
                 hashes = tuple(row["content_hashes"])
                 new_key = key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)
                 histories[key].append(stored.add(new_key, Answer.from_row(row), sample_id))
+
+
+@cache
+def _warn_of_other_name(name: str, answers_as: str) -> None:
+    """Warn once in each process, because the names do not show whether the models are the same."""
+    logger.warning(
+        f"  warning: the stored answers of `{name}` are used for `answers_as: {answers_as}`: if "
+        "these are different models, change the operator's `seed` to get new answers"
+    )
 
 
 def _add_former_answers(

@@ -551,6 +551,28 @@ def test_the_model_that_answers_decides_which_answers_are_reused(first):
     assert paid == ["small", "small", "large", "large"]
 
 
+def test_the_run_warns_if_a_declared_model_keeps_the_answers_of_an_alias():
+    served = [MODEL]
+
+    def respond(request):
+        body = answer_trial(request) or completion(f"The {served[0]} sees soft patches of colour.")
+        return 200, json.dumps(json.loads(body) | {"model": served[0]}).encode()
+
+    def caption(**settings):
+        operator = {"engine": "openai", "base_url": url, "model": MODEL} | settings
+        return command(
+            "curate", save_recipe("crawl", "webdataset", captions={"operator": operator})
+        )
+
+    write_tar("crawl/0.tar", range(2))
+    with chat_server(respond, hides_trials=False) as url:
+        caption()
+        served[:] = ["successor"]
+        assert "change the operator's `seed`" in caption(answers_as="successor")
+        assert "`seed`" not in caption(answers_as="successor", seed=1)
+    assert select("SELECT DISTINCT split_part(text, ' ', 2) FROM captions") == ["successor"]
+
+
 def test_a_generated_image_whose_file_is_gone_is_generated_again(server):
     Path("prompts").mkdir()
     pq.write_table(pa.table({"caption": ["A red boat."]}), "prompts/0.parquet")
