@@ -14,6 +14,7 @@ from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.record_format import FORMAT, read_workspace_format
 from nextscale.infra.tables.records import (
     TableRecord,
     describe,
@@ -89,7 +90,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
         repeated_work.append(f"up to {clock(gpu_s)} hours of GPU time")
     if repeated_work and num_answers:  # A confirmation also covers the later questions.
         repeated_work.append(f"perhaps the answers of a model for up to {num_answers:,} samples")
-    problems = list(_describe_new_selections(storage, outdated).values())
+    problems = list(_describe_other_samples(storage, outdated).values())
     other_fix = "stay with your earlier version" if problems else "undo the change"
     if repeated_work:
         cause = f"the parameters or operators of {', '.join(changed)} have changed"
@@ -101,10 +102,37 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
         raise ConfirmationError(". Also, ".join(problems), other_fix)
 
 
+def _describe_other_samples(storage: Storage, outdated: Sequence[Comparison]) -> dict[str, str]:
+    """Return what it costs if an upgrade passes other samples to models or packs, by table."""
+    costs = {
+        comparison.table.table: f"{UPGRADE} gives {comparison.table.table} the samples that rules "
+        "had skipped, so the run would pay for requests about them"
+        for comparison in outdated
+        if _has_lost_gate(storage, comparison) and _asks_model(comparison.table)
+    }
+    return costs | _describe_new_selections(storage, outdated)
+
+
+def _has_other_filter(comparison: Comparison) -> bool:
+    """Return whether a phase asks for other rows than its stored version has."""
+    table = comparison.table
+    record = comparison.record
+    if record is None or not isinstance(table, PhaseSpec):
+        return False
+    return record.row_filter.identity != table.row_filter.identity
+
+
+def _has_lost_gate(storage: Storage, comparison: Comparison) -> bool:
+    """Return whether a table from before the upgrade has skipped samples, and now needs all."""
+    table = comparison.table
+    needs_all = isinstance(table, PhaseSpec) and not table.row_filter.identity
+    return needs_all and _has_other_filter(comparison) and read_workspace_format(storage) < FORMAT
+
+
 def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -> dict[str, str]:
     """Return what it costs if an upgrade resamples a dataset with answers or packs, by table."""
     tables = [comparison.table for comparison in outdated]
-    asks_model = any(_asks_model(table) for table in tables if isinstance(table, PhaseSpec))
+    asks_model = any(map(_asks_model, tables))
     decisions = (table for table in tables if isinstance(table, Decision))
     costs = {}
     for dataset, settings in {
@@ -174,27 +202,30 @@ def log_upgrades(storage: Storage, outdated: Sequence[Comparison]) -> None:
 def describe_upgrades(storage: Storage, comparisons: Sequence[Comparison]) -> dict[str, str]:
     """Return why an upgrade outdates some tables, and whether it costs requests, by their names."""
     outdated = [comparison for comparison in comparisons if comparison.is_outdated]
-    reasons = _describe_new_selections(storage, outdated)
+    reasons = {}
     for comparison in outdated:
         table = comparison.table
         upgrade = find_upgrade(storage, table, comparison.record)
+        if upgrade is None and _has_lost_gate(storage, comparison):
+            upgrade = Upgrade("which samples it needs")
         if upgrade is None:
             continue
         reasons[table.table] = f"{UPGRADE} has changed {upgrade.name}"
-        if not isinstance(table, PhaseSpec) or not _asks_model(table):
+        if not _asks_model(table):
             continue
+        has_other_rows = comparison.waits_for or _has_other_filter(comparison)
         if upgrade.is_prompt:
             costs = "each row with this prompt costs a request"
-        elif comparison.waits_for or upgrade.name.endswith(("Probe", COVERAGE)):
+        elif has_other_rows or upgrade.name.endswith(("Probe", COVERAGE)):
             costs = "only samples that are new or shown differently cost a request"
         else:
             costs = "it costs no request"
         reasons[table.table] += f": {costs}"
-    return reasons
+    return reasons | _describe_other_samples(storage, outdated)
 
 
-def _asks_model(phase: PhaseSpec) -> bool:
-    return any(operator.asks_model for operator in phase.operators)
+def _asks_model(table: Table | PhaseSpec) -> bool:
+    return isinstance(table, PhaseSpec) and any(item.asks_model for item in table.operators)
 
 
 def find_upgrade(storage: Storage, table: Table, record: TableRecord | None) -> Upgrade | None:

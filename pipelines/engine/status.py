@@ -123,4 +123,6 @@ def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> st
         return f"{files}, {len(outdated_parts)} of {table.num_parts} parts have changed"
     # `split_part` separates the rows to compute (`rows`) from the rows that can be reused.
     num_rows = sum(len(split_part(job, part).rows) for part in outdated_parts)
+    if num_rows > record.num_rows:
+        return f"{num_rows:,} rows are new or have changed"
     return f"{num_rows:,} of {record.num_rows:,} rows have changed"

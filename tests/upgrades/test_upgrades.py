@@ -120,6 +120,20 @@ def test_overrides_early_rules_and_mixtures_run_no_network_again(facts, server):
     ]
 
 
+@pytest.mark.parametrize("format_number", [8])
+@pytest.mark.usefixtures("without_summaries")
+def test_a_judge_that_now_needs_the_skipped_samples_asks_first(server):
+    # The stored record is that of a judge which has skipped the samples that rules had rejected.
+    path = Path("workspace/scores/photos/judge/_table.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"row_filter": "width > 0"}))
+
+    assert re.search("judge +the upgrade .* pay for requests", command("status", "photos.yaml"))
+    assert "--yes" in command("curate", "photos.yaml", status=2)
+    assert needs_upgrade(Storage("workspace"))
+    command("curate", "photos.yaml", "--yes")
+    command("curate", "photos.yaml")
+
+
 def test_the_training_resumes_from_its_checkpoint_on_its_pinned_packs():
     command("workspace", "gc", "photos.yaml", "--days", "0")
     storage = Storage("workspace")
