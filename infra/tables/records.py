@@ -488,6 +488,11 @@ def list_versions() -> dict[str, str]:
     return versions
 
 
+def is_other_release(run: Mapping[str, Any]) -> bool:
+    """Return whether another version of nextscale has written the JSON record of a run."""
+    return bool(run.get("versions", {}).get("nextscale") != list_versions().get("nextscale"))
+
+
 @cache
 def _git_commit() -> str | None:
     """Return the commit of nextscale's own checkout, or None if git cannot report one."""

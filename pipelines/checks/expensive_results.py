@@ -18,7 +18,7 @@ from nextscale.infra.tables.record_format import FORMAT, read_workspace_format
 from nextscale.infra.tables.records import (
     TableRecord,
     describe,
-    list_versions,
+    is_other_release,
     load_operators,
     load_record,
     runs_with_settings,
@@ -142,14 +142,23 @@ def _describe_new_selections(storage: Storage, outdated: Sequence[Comparison]) -
         if old is None or not _selects_otherwise(storage, old, settings):
             continue
         effects = ["pay for requests about newly selected samples"] if asks_model else []
-        if packs_of(storage, dataset):
-            effects.append("change the packs, which needs pack.outdated=remove")
+        effects += filter(None, [_describe_changed_packs(storage, dataset)])
         if effects:
             costs[old.table] = (
                 f"{UPGRADE} resamples {dataset} differently, so the run would "
                 f"{' and '.join(effects)}"
             )
     return costs
+
+
+def _describe_changed_packs(storage: Storage, dataset: str) -> str:
+    """Return what other samples mean for a dataset's packs, or "" if it has none."""
+    packs = packs_of(storage, dataset)
+    for record in packs:
+        # Mixtures are written again without an option. Their components have names of their own.
+        if record.table == Tables.PACKS.of(record.metadata["components"][0]["name"]):
+            return f"change {record.table}, whose update then also needs pack.outdated=remove"
+    return "change the packs of mixtures" if packs else ""
 
 
 def _selects_otherwise(storage: Storage, old: TableRecord, settings: Balance) -> bool:
@@ -252,8 +261,7 @@ def find_upgrade(storage: Storage, table: Table, record: TableRecord | None) -> 
         if earlier_versions.get(name, version) != version:
             return Upgrade(f"the operator {name}" if name else "its algorithm")
 
-    is_other_release = run.get("versions", {}).get("nextscale") != list_versions().get("nextscale")
-    if earlier and is_other_release and _only_adds_details(earlier, present):
+    if earlier and is_other_release(run) and _only_adds_details(earlier, present):
         return Upgrade(COVERAGE)
     return None
 

@@ -96,7 +96,7 @@ def _protect_answers(storage: Storage, phase: Phase) -> None:
         cause = f"{UPGRADE} has changed {change}"
     raise ConfirmationError(
         f"{phase.table} would pay again for {amount} answers of a model, because {cause}",
-        "keep your earlier settings" if upgrade else "undo the change",
+        "read in the changelog what has changed" if upgrade else "undo the change",
     )
 
 

@@ -230,6 +230,16 @@ def test_removing_a_large_part_of_the_packs_needs_confirmation(cause):
     assert count_packed() == NUM_IMAGES // 2
 
 
+@pytest.mark.usefixtures("project")
+def test_outdated_packs_of_another_release_name_the_upgrade():
+    Path("crawl/1.tar").unlink()
+    assert "upgrade" not in command("pack", "crawl.yaml", status=2)
+    [run] = Path("workspace/runs").glob("*-packs-*.json")
+    run.write_text(json.dumps(json.loads(run.read_text()) | {"versions": {"nextscale": "0.2.0"}}))
+    for arguments in (("pack", "crawl.yaml"), NIGHTLY):
+        assert "upgrade" in command(*arguments, status=2).splitlines()[-1]
+
+
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -172,17 +172,20 @@ class PackTable(PackPhase, Table):
             f"{len(outdated_documents):,} packed documents were since rejected, deleted or "
             "changed, or have too many repeats"
         )
+        last_run = next(records.runs_with_settings(storage, old), None)
+        is_upgraded = last_run is not None and records.is_other_release(last_run)
+        cause = ", perhaps through the upgrade of nextscale" if is_upgraded else ""
         large_part = _describe_large_part(storage, old, len(outdated_documents))
         if self.outdated == "stop":
             fix = "pack.outdated=remove and add --yes" if large_part else "pack.outdated=remove"
             raise ConfigError(
-                f"{self.table}: {problem}. Set {fix}, after which training can continue, or see "
-                "docs/guides/lifecycle.md"
+                f"{self.table}: {problem}{cause}. Set {fix}, after which training can continue, "
+                "or see docs/guides/lifecycle.md"
             )
         if large_part and self.needs_confirmation and self.outdated == "remove":
             raise ConfirmationError(
                 f"{self.table}: pack.outdated=remove would take {large_part} out of their packs, "
-                "because they have since failed or were rejected, deleted or changed",
+                f"because they have since failed or were rejected, deleted or changed{cause}",
                 REMOVE_CAUSE,
             )
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
