@@ -18,23 +18,24 @@ MAX_FILES = 200  # A larger folder probably has a file for each sample, and is n
 def hash_named_files(options: Any) -> list[str]:
     """Return the hashes of the files and folders that the texts in nested ``options`` name.
 
-    A folder only counts if its text has a slash.
+    A folder only counts if it is a `Path`, or if its text has a slash.
     """
     if isinstance(options, Mapping):
         return hash_named_files(list(options.values()))
     if isinstance(options, list | tuple):
         return [hash_ for option in options for hash_ in hash_named_files(option)]
-    if not isinstance(options, str):
+    if not isinstance(options, str | os.PathLike):
         return []
 
     path = os.path.expanduser(options)
     if os.path.isfile(path):
         return [hash_file(path)]
-    if "/" not in path:  # A word such as "images" only happens to be the name of a folder.
+    # A word such as "images" only happens to be the name of a folder.
+    if isinstance(options, str) and "/" not in path:
         return []
     files = sorted(islice(walk_files(path), MAX_FILES + 1))
     if len(files) > MAX_FILES:
-        _warn_of_large_folder(options)
+        _warn_of_large_folder(os.fspath(options))
         return []
     return [f"{file.relative_to(path)} {hash_file(file)}" for file in files]
 

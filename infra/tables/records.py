@@ -375,6 +375,8 @@ def describe(value: Any, with_defaults: bool = True) -> Any:
         return {str(key): describe(item, with_defaults) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [describe(item, with_defaults) for item in value]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
     if isinstance(value, float) and value.is_integer() and not with_defaults:
         return int(value)  # A program may pass 4 where YAML gives 4.0, and the hashes must agree.
     if value is None or isinstance(value, str | int | float | bool):

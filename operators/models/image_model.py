@@ -22,6 +22,7 @@ from nextscale.infra.networks.devices import check_device
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, hash_file
 from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.networks.named_files import hash_named_files, walk_files
+from nextscale.infra.plugins import is_built_in
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
@@ -110,7 +111,8 @@ class ImageModel(Operator, ABC):
     def identity(self) -> str:
         """The model's commit on the hub or the hashes of its files, and those that fields name."""
         ignored = {"columns", *ImageModel.not_in_output, *self.not_in_output}
-        options = [getattr(self, item.name) for item in fields(self) if item.name not in ignored]
+        names = [item.name for item in fields(self)] + _list_file_constants(type(self))
+        options = [getattr(self, name) for name in dict.fromkeys(names) if name not in ignored]
         named = hash_named_files(options)
         if self.checkpoint.commit:
             return " ".join([self.checkpoint.identity, *named])
@@ -194,6 +196,21 @@ class _CacheKey:
     class_: type
     parameters: str
     model: ImageModel = field(compare=False)
+
+
+def _list_file_constants(class_: type) -> list[str]:
+    """Return the attributes of a user's class that name a file, whether or not they are fields.
+
+    Folders are left out, because such a constant is often the project's folder or a cache.
+    """
+    return [
+        name
+        for base in class_.__mro__
+        if not is_built_in(base)
+        for name, value in vars(base).items()
+        if isinstance(value, str | os.PathLike) and not name.startswith("__")
+        if os.path.isfile(value)
+    ]
 
 
 @cache

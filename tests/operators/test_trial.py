@@ -13,6 +13,7 @@ from nextscale.infra.errors import PluginError
 from nextscale.infra.image.pixels import to_struct
 from nextscale.infra.networks import named_files
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.infra.tables.records import describe
 from nextscale.operators import operator as operators
 from nextscale.operators.trial import TRIAL_ROWS
 
@@ -139,14 +140,28 @@ def test_a_model_cannot_read_a_neighbour_that_its_identity_lacks(define, code):
         score(module.Net("net.onnx"))
 
 
-@pytest.mark.parametrize("name", ["heads/", "heads/head.txt"])
-def test_the_files_that_a_field_names_belong_to_the_model(define, name):
+@pytest.mark.parametrize(
+    ("name", "is_field"),
+    [
+        ("heads/", True),
+        ("heads/head.txt", True),
+        (Path("heads"), True),
+        ("heads/head.txt", False),
+        (Path("heads/head.txt"), False),
+    ],
+)
+def test_the_files_that_a_field_names_belong_to_the_model(define, name, is_field):
     module = define()
+
+    class Undecorated(module.Net):
+        other_head = name
+
+    model = module.Net("weights.txt", head=name) if is_field else Undecorated("weights.txt")
     Path("heads").mkdir()
-    identities = {module.Net("weights.txt").identity}
+    identities = {describe(model)["identity"]}
     for content in ("first", "second"):
         Path("heads/head.txt").write_text(content)
-        identities.add(module.Net("weights.txt", head=name).identity)
+        identities.add(describe(model)["identity"])
     assert len(identities) == 3
 
 

@@ -57,8 +57,9 @@ def test_a_description_is_stable_and_complete() -> None:
     }
     # The order of keys and the difference between tuples and lists do not matter.
     assert canonical({"b": 1, "a": (1, None, True)}) == canonical({"a": [1, None, True], "b": 1})
-    with pytest.raises(TypeError, match="cannot describe PosixPath"):
-        describe({"path": Path("x")})
+    assert canonical({"file": Path("a/b.txt")}) == canonical({"file": "a/b.txt"})
+    with pytest.raises(TypeError, match="cannot describe set"):
+        canonical({"unordered": {"a", "b"}})
 
 
 def test_a_row_spec_changes_only_with_settings_that_affect_the_output() -> None:
