@@ -153,7 +153,7 @@ class ImageText(Operator):
             names = " or ".join(transform.use for transform in self.transforms)
             raise PluginError(
                 f"transform {names} gives two different results for one image: add `key` to its "
-                "`reads`, and derive the seed of its random numbers from that"
+                "`reads`, and seed its random numbers with `zlib.crc32(key.encode())`"
             )
         return messages
 
