@@ -217,7 +217,7 @@ def replay(folder: Path, history: list[Night], turned_off: tuple[str, ...] = ())
             # A dataset's own run cannot know that a mixture is about to ask for more of its rows.
             if not has_split or Path("workspace/held_out").exists():
                 command("curate", "second.yaml")
-            command("pack", "both.yaml")
+            command("pack", "both.yaml", "--yes")
             decisions = select("SELECT dataset, sample_id, status, reason, repeats FROM decisions")
             kept = select("SELECT dataset, sample_id FROM outcomes WHERE status = 'kept'")
             roles = "SELECT coalesce(dataset, mixture), sample_id, role FROM held_out"
