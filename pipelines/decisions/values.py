@@ -123,7 +123,7 @@ def list_field_names(expression: str) -> tuple[str, ...]:
 def unread_sql(expression: str) -> str:
     """Return SQL for whether an expression needs metadata that its source could not store.
 
-    A field that is too large, or in a damaged file, must not pass as one that is absent.
+    A field must not pass as absent if it is too large, in a damaged file, or in other letter case.
     """
     if "metadata" not in columns_of(expression):
         return "false"
@@ -139,7 +139,20 @@ def unread_sql(expression: str) -> str:
         for name, test in tests.items()
         if name not in fields
     ]
+    cases += _other_case_sql(fields)
     return f"coalesce({' OR '.join(cases) or 'false'}, false)"
+
+
+def _other_case_sql(fields: tuple[str, ...]) -> list[str]:
+    """Return SQL for whether the metadata only has a field in a letter case that none names."""
+    tests_by_key: dict[str, list[str]] = {}
+    for field in fields:
+        key = f'"{field}":'
+        tests_by_key.setdefault(key.lower(), []).append(f"contains(metadata, {literal(key)})")
+    return [
+        f"CASE WHEN NOT ({' OR '.join(tests)}) THEN contains(lower(metadata), {literal(key)}) END"
+        for key, tests in tests_by_key.items()
+    ]
 
 
 @lru_cache(maxsize=1_000)

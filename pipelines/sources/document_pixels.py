@@ -198,7 +198,9 @@ def fail_unscored(source: Source, loaded: pa.Table) -> pa.Table:
         [row] = samples.slice(number, 1).to_pylist()
         files = [*(row.get("input_bytes") or ()), row["bytes"]]
         hashes = [*(row.get(f"{SCORED}input_hashes") or ()), row[f"{SCORED}sha256"]]
-        if all(files) and all(hashes) and list(map(hash_file, files)) != hashes:
+        # A row of a table may have become empty, which is no error of reading.
+        found_hashes = [hash_file(file or b"") for file in files]
+        if not errors[number] and all(hashes) and found_hashes != hashes:
             errors[number] = _explain_other_file(source.storage.root, row)
     return set_column(loaded, "error", pa.array(errors, ERROR_TYPE))
 

@@ -5,6 +5,7 @@ import io
 import json
 import os
 import re
+import shutil
 import signal
 import tarfile
 from collections.abc import Iterator
@@ -445,6 +446,22 @@ class Driver:
         suffix = {"folder": "png", "parquet": "parquet", "webdataset": "tar"}[format]
         folder = "data" if split == "train" and format != "folder" else split
         return sorted(self.export_folder(format).glob(f"{folder}/*.{suffix}"))
+
+    def export_tag(self, tag: str) -> set[Document] | None:
+        """Export a tag anew. Return None if it refuses for want of samples or their files."""
+        folder = self.root / "tagged"
+        shutil.rmtree(folder, ignore_errors=True)
+        output = io.StringIO()
+        recipe = f"{self.root / DATASET}.yaml@{tag}"
+        with redirect_stdout(output), redirect_stderr(output):
+            status = cli.main(["export", recipe, "--format", "parquet", "--output", str(folder)])
+        if status:
+            reasons = (*NOTHING_TO_WRITE, ": restore ")
+            assert any(reason in output.getvalue() for reason in reasons), output.getvalue()
+            return None
+        paths = folder.glob("[!_]*/*.parquet")
+        rows = (row for path in paths for row in pq.read_table(path).to_pylist())
+        return {Document(media.read_image(row["image"]["bytes"]), row["caption"]) for row in rows}
 
     def read_export(self, format: str, split: str) -> list[Document]:
         examples = []

@@ -83,6 +83,7 @@ def replay(history: History, folder: Path, counts: Counter | None = None) -> Non
             if counts is not None:
                 counts[name] += 1
                 counts["answers of the server"] += num_answers
+        commands.check_export_of_tag()
 
 
 @contextmanager
@@ -105,6 +106,8 @@ class Replay:
         self.uses_stored_tokens = False
         self.trained: list[Document] = []  # A model has seen these, and they are not forgotten.
         self.tagged: tuple[Counter, ...] | None = None
+        self.export_of_tag: set[Document] | None = None
+        self.tag_has_lost = False
         self.driver.write_finished_dataset()
 
     def _read_tag(self) -> tuple[Counter, ...]:
@@ -125,6 +128,19 @@ class Replay:
             before, self.tagged = self.tagged, self._read_tag()
             for old, new in zip(before, self.tagged, strict=True):
                 assert new <= old if may_lose else new == old, "the tag has changed"
+            self.tag_has_lost |= before != self.tagged
+
+    def _export_tag(self) -> set[Document] | None:
+        """Return the tag's exported images, or None if the export refuses."""
+        if "parquet" not in self.formats:
+            return None
+        return self.driver.export_tag(TAG)
+
+    def check_export_of_tag(self) -> None:
+        """The tag's export is the same as at first, unless a file of its source has changed."""
+        if self.export_of_tag is not None and (exported := self._export_tag()) is not None:
+            assert exported <= self.export_of_tag, "the tag's export has gained documents"
+            assert exported == self.export_of_tag or self.tag_has_lost
 
     def _read_outputs(self) -> dict[tuple[str, str], list[Document]]:
         """Return the documents of all packs and exports, by name or format, and by split."""
@@ -237,6 +253,7 @@ class Replay:
         error = self.driver.try_command("pack", f"pack.{option}", "--allow-empty", *tag)
         if tag and not error:
             self.tagged = self._read_tag()
+            self.export_of_tag = self._export_tag()
         if option == "outdated=stop" and "pack.outdated" in error:
             before = self._count_packed()
             error = self.driver.try_command("pack", "pack.outdated=remove", "--allow-empty")

@@ -110,6 +110,8 @@ LARGE = json.dumps({"opt_out": "noai " * MAX_FIELD_BYTES})
         ({"a.json": LARGE}, {"top": 1.0, "by": "(metadata ->> 'x')::INT", "unless": ALLOWED}),
         ({"a.json": '{"opt_out": "yes",}'}, {"keep": ALLOWED}),
         ({"metadata.csv": "file_name,opt_out\na.jpg ,yes"}, {"keep": ALLOWED}),
+        ({"metadata.csv": "file_name,OPT_OUT\na.jpg,yes"}, {"keep": ALLOWED}),
+        ({"a.json": '{"X": 2}'}, {"keep": "coalesce(metadata ->> 'x', metadata ->> 'X') = '1'"}),
     ],
 )
 def test_an_opt_out_never_passes_as_an_absent_field(jpegs, files, rule):
