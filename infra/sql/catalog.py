@@ -111,10 +111,19 @@ def connect(
     schemas = set(re.findall(r'(\w+)"?\.', query.lower()))
     for tag in schemas.intersection(list_tags(storage) if schemas else ()):
         tagged = Storage(storage.root, tag).with_client(storage.fs)
-        # A tag's samples stay visible if the recipe has lost their source.
-        for statement in in_schema(tag, make_views(tagged, query, dataset)):
+        views = make_views(tagged, query, dataset, _scope_in_tag(tagged, scope))
+        for statement in in_schema(tag, views):
             connection.execute(statement)
     return connection
+
+
+def _scope_in_tag(tagged: Storage, scope: Scope | None) -> Scope | None:
+    """Return a dataset's scope with the sources that it had in a tag. A mixture sees all of it."""
+    if scope is None or scope.mixture:
+        return None
+    decisions = load_record(tagged, Tables.DECISIONS.of(scope.datasets[0]))
+    samples = filter(Tables.SAMPLES.includes, decisions.inputs if decisions else ())
+    return Scope(scope.datasets, [parse_table(table).name for table in samples])
 
 
 def in_schema(tag: str, views: Iterable[View]) -> list[str]:

@@ -62,7 +62,7 @@ def concepts_macro(*, has_packs: bool) -> Macro:
   GROUP BY concept
 )
 SELECT concept, coalesce(source, 0)::BIGINT AS in_source, coalesce(kept, 0)::BIGINT AS kept,
-  coalesce(packed, 0)::BIGINT AS packed
+  {"coalesce(packed, 0)" if has_packs else "NULL"}::BIGINT AS packed
 FROM wanted LEFT JOIN found USING (concept)""",
     )
 

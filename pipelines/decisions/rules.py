@@ -279,7 +279,8 @@ def _list_writers() -> dict[str, str]:
     """Return the name of a built-in operator for each column that one writes by default."""
     _, operators = get_args(NamedOperator)
     writers: dict[str, str] = {}
-    for name in operators.names():
+    # `web_text` and `web_images` repeat the columns of other operators, which are named instead.
+    for name in sorted(operators.names(), key=lambda name: not name.startswith("web_")):
         with suppress(TypeError, ValueError):  # Some operators need parameters.
             writers |= dict.fromkeys(operators.find(name)().writes.names, name)
     return writers

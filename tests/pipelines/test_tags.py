@@ -208,6 +208,9 @@ def test_a_query_on_a_recipe_only_sees_its_dataset_and_prints_all_rows():
     assert query("pool.yaml", "SELECT sum(cost) FROM runs") == [(None,)]
     assert query("other.yaml", "SELECT sum(cost) FROM runs")[0][0] > 0
     assert "26" in command("sql", "pool.yaml", "SELECT count(*) FROM results", "-w", "workspace")
+    command("curate", "other.yaml", "--tag", "v1")
+    assert "13" in command("sql", "other.yaml", "SELECT count(*) FROM v1.results")
+    assert "no table" in command("sql", "pool.yaml", "FROM v1.results", status=2)
     printed = command("sql", "pool.yaml", "SELECT 'row' || range FROM range(10_001)")
     assert len(set(re.findall(r"row\d+", printed))) == 10_001
 

@@ -205,7 +205,7 @@ def explain_query_error(error: duckdb.Error, query: str, place: str) -> str:
     if missing:
         return (
             f"{place} has no table `{missing[1]}`: the query `SHOW TABLES` lists those that are "
-            "computed, and workspace=PATH shows all recipes of a workspace"
+            "computed. A mixture's packs need its recipe, and workspace=PATH shows all recipes"
         )
 
     advice = ""

@@ -161,6 +161,8 @@ def test_the_queries_about_curation_give_the_right_answers(ask, folder):
     # The query looks for copies of rocket.jpg, whose hashes differ in at most 4 bits.
     assert [key for key, bits in ask("resemble") if bits <= 4] == ["small_rocket.png"]
     assert [row[-1] for row in ask("several sources")] == [["a/rocket.jpg", "b/small_rocket.png"]]
+    assert ask("largest")[0][:4] == ("b", "wide.png", 400, 128)
+    assert ask("failed a check") == []
     # A caption has "very" as often as the number of its pattern. Five photos are kept and packed.
     concepts = [("red fox", 0, 0, 0), ("very very", 7, 3, 3), ("Fine pattern", 10, 5, 5)]
     assert ask("concepts") == concepts
@@ -194,6 +196,7 @@ def test_the_queries_about_tokens_agree_with_the_decoded_packs(ask, folder):
     assert sorted((key, n) for key, _, n, _ in ask("each sample")) == sorted(lengths.items())
     assert [(n, key) for key, _, n in ask("fewest codes")] == sorted(codes)
     assert {(source, topic): n for _, source, topic, n in ask("each topic")} == totals
+    assert ask("in the training packs") == sorted(("d-128", p.source, p.key, 1) for p in PHOTOS[:5])
 
 
 def test_the_queries_about_training_agree_with_the_losses_of_the_model(ask, folder, steps):
