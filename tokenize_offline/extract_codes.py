@@ -335,15 +335,17 @@ class ExtractCodes(Operator):
         Returns the token segments, and the images that still need codes.
         Raises DecodeError if the document is empty, or has an invalid segment or image.
         """
-        from nextscale.tokenize_offline.codes import per_scale, read_stored
-
         if not stored:
             raise DecodeError("empty", "the document has no segments")
 
         segments = self._transcribe_choices(stored, task)
         noise_ids = list_noise_ids(stored, doc_id)
-        image_segments = [segment for segment in segments if segment["kind"] == "image"]
+        if not noise_ids:
+            return segments, []
 
+        from nextscale.tokenize_offline.codes import per_scale, read_stored  # This imports PyTorch.
+
+        image_segments = [segment for segment in segments if segment["kind"] == "image"]
         pending = []
         for (index, noise_id), token_segment in zip(noise_ids.items(), image_segments, strict=True):
             image = stored[index]["image"] or b""

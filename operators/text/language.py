@@ -2,7 +2,7 @@
 
 Uses py3langid 0.4, a naive Bayes classifier over byte n-grams for 140 languages (M. Lui,
 T. Baldwin, "langid.py: An Off-the-shelf Language Identification Tool", ACL 2012; retrained by
-A. Barbaresi). The package contains the model. A page takes about 0.5 ms.
+A. Barbaresi). The package contains the model.
 """
 
 from dataclasses import dataclass
@@ -71,7 +71,9 @@ class Language(Operator):
 def load_identifier() -> Any:
     """Return py3langid's classifier. Raises ConfigError if the package is not installed."""
     try:
-        from py3langid.langid import MODEL_FILE, LanguageIdentifier
+        from py3langid.langid import MODEL_FILE
     except ImportError:
         raise ConfigError(_NOT_INSTALLED) from None
-    return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
+    from nextscale.operators.text.language_model import CompiledIdentifier
+
+    return CompiledIdentifier.from_model_file(MODEL_FILE, norm_probs=True)

@@ -11,10 +11,9 @@ space, so word-based measures do not apply to languages without spaces.
 
 import hashlib
 import json
-import re
 import unicodedata
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import pyarrow as pa
 
@@ -24,11 +23,12 @@ from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.operator import Operator
 from nextscale.operators.text.repetition import line_fractions, ngram_fractions, without_notation
 
+if TYPE_CHECKING:
+    from nextscale.operators.text.words import Words
+
 ROLES = ("system", "user", "assistant")
 STOP_WORDS = frozenset("the be to of and that have with".split())
 
-_LETTER = re.compile(r"[^\W\d_]")
-_NOT_ALPHANUMERIC = re.compile(r"[\W_]+")
 _BULLETS = tuple("•‣◦▪●-*")
 _ELLIPSES = ("...", "…")
 _SENTENCE_ENDS = tuple('.!?"”。！？')
@@ -128,43 +128,46 @@ def hash_text(turns: list[Turn]) -> str:
 
 def measure(turns: list[Turn]) -> dict[str, Any]:
     """Return the hash, lengths and quality measures of a non-empty text, by column name."""
+    from nextscale.operators.text.words import split_words  # This imports Numba.
+
     text = "\n".join(turn.text for turn in turns)
-    words = text.split()
+    words = split_words(text)
+    num_words = len(words.lengths)
+    prose = without_notation(text)
+    prose_words = words if prose == text else split_words(prose)
     lines = _nonblank_lines(text)
     is_chat = turns[0].role is not None
     num_ellipses = sum(text.count(ellipsis) for ellipsis in _ELLIPSES)
-    num_letter_words = sum(1 for word in words if _LETTER.search(word))
 
     return {
         "kind": "chat" if is_chat else "text",
         "sha256": hash_text(turns),
         "num_chars": sum(len(turn.text) for turn in turns),
-        "num_words": len(words),
+        "num_words": num_words,
         "num_lines": len(lines),
         "num_turns": len(turns) if is_chat else 0,
-        "mean_word_chars": sum(map(len, words)) / len(words),
-        "alnum_fraction": len(_NOT_ALPHANUMERIC.sub("", text)) / len(text),
-        "letter_word_fraction": num_letter_words / len(words),
-        "symbol_fraction": max(text.count("#"), num_ellipses) / len(words),
-        "stop_words": len(STOP_WORDS & {word.lower() for word in words}),
+        "mean_word_chars": words.lengths.sum() / num_words,
+        "alnum_fraction": words.num_alphanumeric / len(text),
+        "letter_word_fraction": words.num_with_letters / num_words,
+        "symbol_fraction": max(text.count("#"), num_ellipses) / num_words,
+        "stop_words": len(STOP_WORDS.intersection(text.lower().split())),
         "ended_line_fraction": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
         "bullet_line_fraction": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
         "ellipsis_line_fraction": sum(line.endswith(_ELLIPSES) for line in lines) / len(lines),
-        **_repetition(text, lines, words),
+        **_repetition(lines, words, _nonblank_lines(prose), prose_words),
     }
 
 
-def _repetition(text: str, lines: list[str], words: list[str]) -> dict[str, float]:
-    """Return the repetition measures of a text, given its non-blank lines and its words.
+def _repetition(
+    lines: list[str], words: "Words", prose_lines: list[str], prose_words: "Words"
+) -> dict[str, float]:
+    """Return the repetition measures of a text, given the lines and words of it and of its prose.
 
     Repetitions in code and formulas do not count, but the fractions refer to the whole text.
     """
-    prose = without_notation(text)
-    prose_lines = _nonblank_lines(prose)
-    prose_words = prose.split()
     repeated_lines, repeated_line_chars = line_fractions(prose_lines)
 
-    prose_fraction = sum(map(len, prose_words)) / sum(map(len, words))
+    prose_fraction = prose_words.lengths.sum() / words.lengths.sum()
     measures = {
         "repeated_line_fraction": repeated_lines * len(prose_lines) / len(lines),
         "repeated_line_char_fraction": repeated_line_chars * prose_fraction,

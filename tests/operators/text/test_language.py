@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from nextscale.operators.text.language import MAX_CHARS, UNKNOWN, Language
+from nextscale.operators.text.language import MAX_CHARS, UNKNOWN, Language, load_identifier
 from tests.operators.text.example_texts import SENTENCES, text_batch
 
 pytest.importorskip("py3langid")
@@ -88,3 +88,12 @@ def test_the_model_is_not_pickled_and_its_version_is_in_the_identity(
     old_identity = operator.identity
     monkeypatch.setattr("importlib.metadata.version", lambda name: "9.9")
     assert operator.identity != old_identity
+
+
+def test_the_compiled_loop_gives_the_scores_of_the_library() -> None:
+    from py3langid.langid import MODEL_FILE, LanguageIdentifier
+
+    library = LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
+    for text in (*SENTENCES.values(), " ".join(SENTENCES.values()), "😀" * MAX_CHARS, "", "x"):
+        name, score = library.classify(text)
+        assert load_identifier().classify(text) == (name, pytest.approx(score, abs=1e-6))

@@ -1,14 +1,31 @@
 """Gopher's repetition measures against their definitions, spelt out."""
 
+import re
 from collections import Counter
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.operators.text.repetition import REPEATED, TOP, line_fractions, ngram_fractions
+from nextscale.operators.text import repetition
+from nextscale.operators.text.repetition import REPEATED, TOP, line_fractions
+from nextscale.operators.text.words import split_words
 
 WORDS = st.lists(st.sampled_from(["a", "bb", "ccc", "dddd", "ee"]), min_size=1, max_size=40)
+
+
+def ngram_fractions(words: list[str]) -> dict[str, float]:
+    return repetition.ngram_fractions(split_words(" ".join(words)))
+
+
+@settings(max_examples=200, deadline=None)
+@given(text=st.text(st.sampled_from("a1_²٣é .\n\x1c\x85\u3000") | st.characters(codec="utf-8")))
+def test_words_are_those_of_python(text):
+    words, expected_words = split_words(text), text.split()
+    assert words.lengths.tolist() == list(map(len, expected_words))
+    assert len(set(words.hashes)) == len(set(expected_words))
+    assert words.num_with_letters == sum(bool(re.search(r"[^\W\d_]", w)) for w in expected_words)
+    assert words.num_alphanumeric == len(re.sub(r"[\W_]", "", text))
 
 
 def covered(words: list[str], n: int, chosen: set[tuple[str, ...]]) -> float:
