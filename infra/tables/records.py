@@ -365,6 +365,13 @@ def fingerprint(row_spec: str, inputs: Iterable[TableRecord]) -> str:
     return digest(row_spec, *(record.version for record in inputs))
 
 
+def part_fingerprint(
+    row_spec: str, row_filter: RowFilter, origin: str, versions: Iterable[str]
+) -> str:
+    """Return the fingerprint of a part that is computed from parts with these ``versions``."""
+    return digest(row_spec, row_filter.identity, origin, *versions)
+
+
 def row_spec(spec: Mapping[str, Any]) -> str:
     """Return a digest of the operators and the parameters of a table."""
     return digest(canonical(spec))

@@ -14,6 +14,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any, NamedTuple
 
 import pyarrow.compute as pc
@@ -37,7 +38,13 @@ from nextscale.infra.tables.names import (
 )
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import TableRecord, load_record, replaced_unix_s, runs_of
+from nextscale.infra.tables.records import (
+    TableRecord,
+    load_record,
+    part_fingerprint,
+    replaced_unix_s,
+    runs_of,
+)
 
 KEEP_DAYS = 7.0
 RETENTION = "retention"
@@ -220,7 +227,8 @@ def _used_names(
     for name in storage.names(f"{table}/_versions"):
         record = storage.read_json(f"{table}/_versions/{name}")
         # A variant's record may be overwritten, and its files must then expire with this copy.
-        if replaced_unix_s(name) >= oldest_s or record in variants:
+        is_recent = replaced_unix_s(name) >= oldest_s
+        if is_recent or record in variants or _has_current_tokens(storage, table, record):
             used |= {f"_versions/{name}", *_files_of(record)}
 
     # These folders outlive all versions: the former rows that takedowns need, the records of packs
@@ -251,6 +259,27 @@ def _is_in_use(storage: Storage, table: str, name: str) -> bool:
             settings = consumer.inputs.get(table, "")
             if name == f"_settings/{settings[:12]}.json":
                 return True
+    return False
+
+
+def _has_current_tokens(storage: Storage, table: str, record: dict[str, Any]) -> bool:
+    """Return whether a replaced version of documents is what current tokens were computed from.
+
+    The next run needs it to find the images that keep their codes.
+    """
+    if not Tables.DOCUMENTS.includes(table):
+        return False
+    current = load_record(storage, table)
+    for name in storage.names(Tables.TOKENS):
+        tokens = load_record(storage, Tables.TOKENS.of(name))
+        if tokens is None or table not in tokens.inputs:
+            continue
+        fingerprint = partial(part_fingerprint, tokens.row_spec, tokens.row_filter)
+        wanted = [part.fingerprint for part in tokens.parts]
+        if current and wanted == [fingerprint(p.origin, [p.version]) for p in current.parts]:
+            continue
+        if wanted == [fingerprint(part["origin"], [part["version"]]) for part in record["parts"]]:
+            return True
     return False
 
 

@@ -197,8 +197,10 @@ def _update_parts(
         ask_servers(job, to_compute, costs)
     # Choosing the pool may start a GPU node, so it waits until there is work for one.
     pool = replace(job.phase.pool, num_gpus=0)
+    if _needs_network(job, side_tasks, [number for number, rows in to_compute.items() if rows]):
+        pool = job.phase.pool
     if any(to_compute.values()):
-        pool = _size_pool(job.phase, is_needed=False).pool
+        pool = _size_pool(replace(job.phase, pool=pool), is_needed=False).pool
     job = job.with_pool(pool)
     queue = UnitQueue(job, to_compute)
     shares_gpus = queue.waiting and pool.num_gpus
@@ -240,6 +242,15 @@ def _count_rows(job: Job, side_tasks: SideTasks, outdated: list[int]) -> dict[in
     existing_files = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
     unwritten = [number for number in outdated if not is_finished(job.file(number), existing_files)]
     return side_tasks.map(part_tasks.count, unwritten)
+
+
+def _needs_network(job: Job, side_tasks: SideTasks, parts: list[int]) -> bool:
+    """Return whether computing these parts may run a network."""
+    if job.phase.needs_network is None:
+        return bool(parts)
+    # In most runs, the first part already answers the question.
+    groups = (parts[:1], parts[1:])
+    return any(any(side_tasks.map(part_tasks.needs_network, group).values()) for group in groups)
 
 
 def _add_other_sources(job: Job, phases: Sequence[PhaseSpec], queue: UnitQueue) -> list[Job]:

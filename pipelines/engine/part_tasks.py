@@ -50,6 +50,10 @@ def count(job: Job, part: int) -> int | None:
     return None if keeps_file(job, part, split) else len(split.rows)
 
 
+def needs_network(job: Job, part: int) -> bool:
+    return job.phase.needs_network is None or job.phase.needs_network(job.storage, part)
+
+
 def describe_part(job: Job, part: int) -> FinishedPart:
     """Read the record of a part that is already written, from the file with its row digests."""
     inputs = read_row_inputs(job.storage, job.part_path(part))

@@ -41,7 +41,7 @@ class InputPart(NamedTuple):
 
     def fingerprint(self, row_spec: str, row_filter: RowFilter = ALL_ROWS) -> str:
         """Return the fingerprint of the part that a phase computes from this input."""
-        return digest(row_spec, row_filter.identity, self.origin, *self.versions)
+        return records.part_fingerprint(row_spec, row_filter, self.origin, self.versions)
 
 
 class Input(Protocol):
@@ -106,6 +106,8 @@ class PhaseSpec:
     other_sources: tuple["PhaseSpec", ...] = ()
     # The default size of a unit on GPUs, if the networks' inputs are larger than two small images.
     gpu_unit_rows: int | None = None
+    # Returns whether a part needs its operators' networks. If none does, no GPU is reserved.
+    needs_network: Callable[[Storage, int], bool] | None = None
     # The workspace with the answers of models, if the table is in a temporary one.
     answers_in: Storage | None = None
     max_failed: float = 1.0  # A larger fraction of failed rows stops it (see `failed_rows`).

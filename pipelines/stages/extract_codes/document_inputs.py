@@ -17,6 +17,7 @@ from nextscale.pipelines.sources.document_pixels import ROOTS, order_by_source, 
 from nextscale.pipelines.stages.extract_codes.known_codes import (
     KnownPart,
     KnownParts,
+    has_unknown_images,
     look_up_images,
     source_part,
 )
@@ -62,6 +63,10 @@ class DocumentInput:
         if not known:
             return loaded
         return loaded.append_column(KNOWN_IMAGES, look_up_images(storage, known, stored))
+
+    def needs_network(self, storage: Storage, part: int) -> bool:
+        """Return whether a part has an image whose codes cannot be copied."""
+        return has_unknown_images(storage, self._known_for(part), self.documents.path(part))
 
     def _known_for(self, part: int) -> Sequence[KnownPart]:
         return self.known.get(source_part(self.documents.parts[part].origin), ())

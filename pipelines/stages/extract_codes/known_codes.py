@@ -6,22 +6,30 @@ identifies a stored part of documents, whose rows are in the same order.
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import xxhash
 
 from nextscale.infra.schema import SOURCE_FILE
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.moves import origin_prefixes
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, KNOWN_TYPE, list_noise_ids
+from nextscale.tokenize_offline.extract_codes import (
+    IMAGE_FEATURES,
+    KNOWN_TYPE,
+    STAGE,
+    list_noise_ids,
+)
 
 _PIXEL_FIELDS = ("image", SOURCE_FILE)
+_READ_ROWS = 64
 
 
 class KnownPart(NamedTuple):
@@ -96,6 +104,30 @@ def look_up_images(storage: Storage, known: Sequence[KnownPart], documents: pa.T
         [found.get(key.codes) or found.get(key.features) for key in _list_keys(row)] for row in rows
     ]
     return pa.array(images, KNOWN_TYPE)
+
+
+def has_unknown_images(storage: Storage, known: Sequence[KnownPart], documents: str) -> bool:
+    """Return whether the part of documents at this path has an image without known codes."""
+    with_codes = [part for part in known if Tables.TOKENS.includes(part.results)]
+    if not with_codes:
+        return True
+
+    keys = set()
+    for part in with_codes:
+        errors = storage.read_table(part.results, ["error"])["error"].to_pylist()
+        for document, error in zip(_read_documents(storage, part.documents), errors, strict=True):
+            # An image that the tokenizer has refused would not reach its network this time either.
+            if error is None or error["stage"] == STAGE:
+                keys.update(key.codes for key in _list_keys(document))
+    needed = (key.codes for row in _read_documents(storage, documents) for key in _list_keys(row))
+    return not keys.issuperset(needed)
+
+
+def _read_documents(storage: Storage, path: str) -> Iterator[dict[str, Any]]:
+    """Yield the documents of a part, whose pixels may not fit into the memory together."""
+    with storage.open(path) as file:
+        for batch in pq.ParquetFile(file).iter_batches(_READ_ROWS, columns=["doc_id", "segments"]):
+            yield from batch.to_pylist()
 
 
 @lru_cache(maxsize=4)

@@ -73,7 +73,9 @@ def with_known(storage: Storage, phase: Phase, *others: TableRecord) -> Phase:
         for table in sorted(filter(Tables.DOCUMENTS.includes, tables))
         for record in load_versions(storage, table).values()
     ]
-    return replace(phase, input=DocumentInput(documents, find_known(stored, results)))
+    known = DocumentInput(documents, find_known(stored, results))
+    needs_network = known.needs_network if phase.pool.num_gpus != 0 else None
+    return replace(phase, input=known, needs_network=needs_network)
 
 
 def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:

@@ -2,9 +2,11 @@
 
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from nextscale.pipelines.engine import sizing
 from tests.pipelines.mix_audit import project
 from tests.pipelines.projects import command, save_image, save_recipe
 
@@ -49,3 +51,24 @@ def test_only_changed_pixels_are_encoded_again(encoded, stores_pixels, noise_var
     encoded.clear()
     pack("documents.jpeg_quality=60")
     assert sum(encoded) == 4
+
+
+@pytest.mark.integration
+def test_new_captions_need_no_gpu_even_after_gc(encoded):
+    save_recipe(
+        "photos", documents={"level": 64}, tokenizer=project.TOKENIZER, tokenize={}, pack={}
+    )
+    pack()
+    Path("photos/1.txt").write_text("Other words.")
+    command("curate", "photos.yaml", "--yes")
+    command("workspace", "gc", "photos.yaml", "--days", "0")
+    encoded.clear()
+
+    with mock.patch.object(sizing, "default_gpus", return_value=0.0) as choose_gpus:
+        pack()
+        assert not choose_gpus.called
+        assert not encoded
+        assert not list(Path("workspace/documents").glob("*/_versions/*"))
+        save_image("photos/0.png", 9)
+        pack()
+        assert choose_gpus.called
