@@ -18,16 +18,17 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from http import HTTPStatus
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, NamedTuple, cast
 
 import fsspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailableError
 from nextscale.infra.installation import install_command
@@ -419,27 +420,27 @@ class Storage:
             return parquet.read(columns=columns, use_threads=is_large)
 
     def read_rows(
-        self, relative: str, rows: Sequence[int], columns: list[str] | None = None
+        self,
+        relative: str,
+        rows: Sequence[int],
+        columns: list[str] | None = None,
+        version: str = "",
     ) -> pa.Table:
         """Read the rows at these indices of a Parquet file, in the given order.
 
-        Only the row groups that contain them are read.
+        Only the row groups that contain them are read. With the ``version`` of the file's content,
+        its footer is only parsed once, which takes far longer than reading a few rows.
         """
         indices = np.asarray(rows, np.int64)
         wanted, order = np.unique(indices, return_inverse=True)
         with self.open(relative) as file:
-            parquet = pq.ParquetFile(file, pre_buffer=not self.is_local)
-            empty = parquet.schema_arrow.empty_table()
-            tables = [empty.select(columns or empty.column_names)]
-            first_row = 0
-            for group in range(parquet.num_row_groups):
-                num_rows = parquet.metadata.row_group(group).num_rows
-                in_group = (
-                    wanted[(wanted >= first_row) & (wanted < first_row + num_rows)] - first_row
-                )
-                if len(in_group):
-                    tables.append(_take(parquet.read_row_group(group, columns), in_group))
-                first_row += num_rows
+            footer = _cached_footer(self, relative, version) if version else _read_footer(file)
+            parquet = pq.ParquetFile(file, metadata=footer.metadata, pre_buffer=not self.is_local)
+            tables = [footer.no_rows.select(columns or footer.no_rows.column_names)]
+            groups = np.searchsorted(footer.starts, wanted, side="right") - 1
+            for group in np.unique(groups).tolist():
+                in_group = wanted[groups == group] - footer.starts[group]
+                tables.append(_take(parquet.read_row_group(group, columns), in_group))
         return _take(pa.concat_tables(tables), order)
 
     def write_rows(self, relative: str, table: pa.Table) -> None:
@@ -557,6 +558,26 @@ def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
                     yield entry.path, status.st_size, status.st_mtime
             except OSError:  # The target of a link does not exist.
                 yield entry.path, 0, 0.0
+
+
+class _Footer(NamedTuple):
+    """What is needed to find a row in a Parquet file."""
+
+    metadata: pq.FileMetaData
+    no_rows: pa.Table
+    starts: NDArray[np.int64]  # The number of the first row in each row group.
+
+
+def _read_footer(file: BinaryIO) -> _Footer:
+    parquet = pq.ParquetFile(file)
+    sizes = [parquet.metadata.row_group(group).num_rows for group in range(parquet.num_row_groups)]
+    return _Footer(parquet.metadata, parquet.schema_arrow.empty_table(), np.cumsum([0, *sizes]))
+
+
+@lru_cache(maxsize=4)
+def _cached_footer(storage: Storage, relative: str, version: str) -> _Footer:
+    with storage.open(relative) as file:
+        return _read_footer(file)
 
 
 def _take(table: pa.Table, rows: np.ndarray) -> pa.Table:

@@ -77,11 +77,11 @@ class DocumentInput:
             return _SCHEMA.empty_table()
         part = rows["_part"][0].as_py()
         path = self.documents.path(part)
+        version = self.documents.parts[part].version
         if rows["_is_reordered"][0].as_py():
-            whole = _read_part(storage, path, self.documents.parts[part].version)
-            stored = whole.take(rows["_row"])
+            stored = _read_part(storage, path, version).take(rows["_row"])
         else:
-            stored = storage.read_rows(path, rows["_row"].to_pylist())
+            stored = storage.read_rows(path, rows["_row"].to_pylist(), version=version)
         # A row that crashes its worker gets an error, and its image must not be decoded again.
         return set_column(stored, "error", rows["error"])
 

@@ -38,6 +38,7 @@ class KnownPart(NamedTuple):
     documents: str
     version: str  # The part of documents has this version.
     results: str
+    results_version: str
 
 
 KnownParts = Mapping[str, Sequence[KnownPart]]
@@ -73,7 +74,7 @@ def find_known(documents: Iterable[TableRecord], results: Iterable[TableRecord])
             part, path = by_fingerprint.get(result.fingerprint, (None, ""))
             # A takedown removes rows, but leaves the fingerprint.
             if part and part.num_rows == result.num_rows:
-                pair = KnownPart(path, part.version, result_path)
+                pair = KnownPart(path, part.version, result_path, result.version)
                 if pair not in known[source_part(part.origin)]:
                     known[source_part(part.origin)].append(pair)
     return dict(known)
@@ -89,8 +90,8 @@ def look_up_images(storage: Storage, known: Sequence[KnownPart], documents: pa.T
         numbers = sorted(number for ids in samples for number in row_numbers.get(ids, ()))
         if not numbers:
             continue
-        earlier = storage.read_rows(part.documents, numbers).to_pylist()
-        results = storage.read_rows(part.results, numbers).to_pylist()
+        earlier = storage.read_rows(part.documents, numbers, version=part.version).to_pylist()
+        results = storage.read_rows(part.results, numbers, version=part.results_version).to_pylist()
         for document, result in zip(earlier, results, strict=True):
             assert document["doc_id"] == result["doc_id"], part
             codes = [item for item in result.get("segments") or () if item["kind"] == "image"]

@@ -145,7 +145,7 @@ def ask(con, folder):
         with chdir(folder):
             return con.sql(query).fetchall()
 
-    assert len(QUERIES) == 15, "check the answer to each question in this file"
+    assert len(QUERIES) == 18, "check the answer to each question in this file"
     return answer
 
 
