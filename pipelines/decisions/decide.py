@@ -23,12 +23,13 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import chain, takewhile
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 import duckdb
 import pyarrow as pa
+import pyarrow.compute as pc
 import xxhash
 
 from nextscale.infra.errors import ConfigError
@@ -420,17 +421,26 @@ def _update_parts(
     num_rows = sum(part.num_rows for part in outdated.values())
     progress = Progress(decision.table, num_rows)
     writer = WholeTable(storage, decision.table, decision.fingerprint, DECISIONS, "sample_id")
-    tasks = (
-        (
-            writer.for_part(part.place.origin, fingerprints[number]),
-            part.place.origin,
-            decisions_sql(storage, replace(decision, parts=(part,)), failures),
-            waivers(number),
-        )
-        for number, part in outdated.items()
-    )
-    sizes = _count_rows(outdated.values())
-    for written in _map_parts(con, storage, _write_part, tasks, sizes, cut_tables):
+
+    def describe_batch(numbers: list[int]) -> tuple[list[_PartFile], str, pa.Table]:
+        parts = tuple(outdated[number] for number in numbers)
+        files = [
+            _PartFile(
+                writer.for_part(part.place.origin, fingerprints[number]),
+                part.place.origin,
+                part.place.samples.path(part.place.part),
+            )
+            for number, part in zip(numbers, parts, strict=True)
+        ]
+        query = decisions_sql(storage, replace(decision, parts=parts), failures)
+        return files, query, pa.concat_tables(map(waivers, numbers))
+
+    # Planning the query takes longer than applying it to a small part.
+    batches = list(_batch_arguments(outdated, _count_rows(outdated.values())))
+    sizes = [sum(outdated[number].num_rows for number in batch) for batch in batches]
+    tasks = map(describe_batch, batches)
+    results = _map_parts(con, storage, _write_parts, tasks, sizes, cut_tables)
+    for written in chain.from_iterable(results):
         stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
     progress.close()
@@ -506,17 +516,33 @@ def _digest_rows(rows: pa.Table) -> str:
     return xxhash.xxh3_128_hexdigest(batch.serialize())
 
 
-def _write_part(
+class _PartFile(NamedTuple):
+    """What a task needs to write the decisions of a part."""
+
+    writer: WholeTable
+    origin: str
+    samples: str  # The path of the part's samples.
+
+
+def _write_parts(
     con: duckdb.DuckDBPyConnection,
     storage: Storage,
-    writer: WholeTable,
-    origin: str,
+    files: Sequence[_PartFile],
     query: str,
     waivers: pa.Table,
-) -> Part:
-    """Write the result of a query as the part with this origin, and return the part's record."""
+) -> list[Part]:
+    """Divide the result of a query among some parts, write them, and return their records."""
     con.register("waivers", waivers)
-    return writer.write(origin, lambda: _fetch(con, storage, query))
+    fetch_all = cache(partial(_fetch, con, storage, query))  # A resumed run may need no row.
+
+    def fetch_part(file: _PartFile) -> pa.Table:
+        rows = fetch_all()
+        if len(files) == 1:
+            return rows
+        ids = storage.read_table(file.samples, ["sample_id"])["sample_id"].combine_chunks()
+        return rows.filter(pc.is_in(rows["sample_id"], ids))
+
+    return [file.writer.write(file.origin, partial(fetch_part, file)) for file in files]
 
 
 def _fetch(con: duckdb.DuckDBPyConnection, storage: Storage, query: str) -> pa.Table:

@@ -17,6 +17,7 @@ from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan, scan_files
 from nextscale.infra.sql.results import is_loss
+from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.exports import list_shard_lists
 from nextscale.infra.tables.names import Tables, parse_table
@@ -235,22 +236,29 @@ def find_losses(con: duckdb.DuckDBPyConnection, output: Output, verdicts: Verdic
     def compared(query: str) -> str:
         return f"(FROM ({query}) WHERE {output.condition})"
 
-    remaining = compared(verdicts.remaining)
-    con.execute(f"""
+    def has_lost() -> bool:
+        return bool(con.execute("FROM lost LIMIT 1").fetchall())
+
+    con.execute(f"CREATE OR REPLACE TEMP TABLE remaining AS FROM {compared(verdicts.remaining)}")
+    con.execute("""
         CREATE OR REPLACE TEMP TABLE lost AS SELECT sample_id, false AS is_absent
-        FROM stored ANTI JOIN {remaining} USING (sample_id)
+        FROM stored ANTI JOIN remaining USING (sample_id)
     """)
-    if not con.execute("FROM lost LIMIT 1").fetchall():
+    # With the same settings, only the data can have changed a ranking. This explains most nights.
+    explanations = [
+        union([query])
+        for record, query in verdicts.displaced
+        if record and output.inputs.get(record.table) == record.settings
+    ]
+    for query in (*explanations, verdicts.withdrawn):
+        if has_lost():
+            con.execute(f"DELETE FROM lost WHERE sample_id IN {compared(query)}")
+    if not has_lost():
         return Losses(0, 0, None)
-    con.execute(f"DELETE FROM lost WHERE sample_id IN {compared(verdicts.withdrawn)}")
     con.execute(f"UPDATE lost SET is_absent = sample_id NOT IN {compared(verdicts.present)}")
 
-    # With the same settings, only the data can have changed a ranking.
-    for record, query in verdicts.displaced:
-        if record and output.inputs.get(record.table) == record.settings:
-            con.execute(f"DELETE FROM lost WHERE sample_id IN {compared(union([query]))}")
-    # Otherwise, each new sample may take the place of one that it has outranked.
-    gained = f"SELECT count(DISTINCT sample_id) FROM {remaining} ANTI JOIN stored USING (sample_id)"
+    # With other settings, each new sample may take the place of one that it has outranked.
+    gained = "SELECT count(DISTINCT sample_id) FROM remaining ANTI JOIN stored USING (sample_id)"
     [(num_gained,)] = con.execute(gained).fetchall()
     outranked = compared(union(query for _, query in verdicts.displaced))
     displaced = f"SELECT sample_id FROM lost WHERE sample_id IN {outranked}"
@@ -280,9 +288,12 @@ def _select_samples(
     """Return a query for the samples of the documents or tokens that meet a condition."""
     if not record.parts:
         return f"SELECT *, '' AS reason FROM ({NO_IDS})"
+    paths = record.paths()
+    if Tables.DOCUMENTS.includes(record.table):  # DuckDB would read most of the full files.
+        paths = list(map(without_media, paths))
     return f"""
         SELECT unnest(sample_ids) AS sample_id, {reason} AS reason
-        FROM {scan(storage, record)} WHERE {condition}
+        FROM {scan_files(storage, paths)} WHERE {condition}
     """
 
 

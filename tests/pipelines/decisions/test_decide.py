@@ -558,9 +558,9 @@ def test_small_sources_share_connections(
     monkeypatch.setattr(databases, "borrow", connect)
 
     in_tasks = decided(tmp_path, rows, config, per_part=4)
-    # The driver has one connection, which suffices for the cut-offs' few queries. The fingerprints
-    # and the decisions need a pass over the parts.
-    assert connect.call_count == 1 + 2 * num_tasks
+    # The driver has one connection, which suffices for the few queries of the cut-offs and the
+    # decisions. The fingerprints need a pass over the parts.
+    assert connect.call_count == 1 + num_tasks
     assert in_tasks == expected([row for part in rows.values() for row in part], config)
 
 
