@@ -115,7 +115,7 @@ def _write_queries(job: Job, index: Index, block: int, new: pa.Table) -> int:
     _, distinct = np.unique(new["content"].to_numpy(), return_index=True)
     queries = new.select(["key", "content"]).take(distinct)
     if isinstance(job.search, EmbeddingSearch):
-        centroids = job.storage.read_table(index.centroids)["centroid"]
+        centroids = job.storage.read_table(index.centroids, ["centroid"])["centroid"]
         clusters = job.search.find_clusters(queries["key"], centroids)
         lists = pa.FixedSizeListArray.from_arrays(clusters.ravel(), clusters.shape[1])
         queries = queries.append_column("clusters", lists)

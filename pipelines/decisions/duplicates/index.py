@@ -5,10 +5,11 @@ the k-means centroids. It contains no keys, thumbnails or links. `changes` uses 
 rows that must be searched again. Among these, only new and linked embeddings are *queries*. A known
 embedding without links is only found by others.
 
-A takedown deletes the index, and the next run searches all rows.
+A takedown blanks its rows. If the centroids were fitted to one of them, it deletes the index.
 """
 
 from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -18,6 +19,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.part_files import SUFFIX
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import own_files
 from nextscale.pipelines.decisions.duplicates.blocks import Job
 from nextscale.pipelines.decisions.duplicates.buckets import mix
 from nextscale.pipelines.decisions.duplicates.embeddings import (
@@ -28,6 +32,7 @@ from nextscale.pipelines.decisions.duplicates.embeddings import (
 from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow
 
 INDEX_FOLDER = "_state"
+_CENTROIDS = f"centroids{SUFFIX}"
 MAX_SAMPLED_ROWS = 1 << 18  # The largest k-means sample takes 0.7 GB at 1,280 dimensions.
 # The centroids are trained again if new rows would fill one cluster to this many times the mean.
 MAX_CLUSTER_GROWTH = 32
@@ -104,7 +109,7 @@ def assign_all_clusters(job: Job, index: Index, flow: Dataflow) -> tuple[Index, 
 
 def _write_centroids(job: Job, num_clusters: int, flow: Dataflow) -> str:
     """Cluster a sample from all blocks, and return the centroids' file. Without rows, return ""."""
-    path = f"{job.table}/{INDEX_FOLDER}/{job.name}/centroids{SUFFIX}"
+    path = f"{job.table}/{INDEX_FOLDER}/{job.name}/{_CENTROIDS}"
     if job.storage.exists(path):  # An interrupted run has written it.
         return path
     fraction = min(MAX_SAMPLED_ROWS, ROWS_PER_CENTROID * num_clusters) / job.num_rows
@@ -115,7 +120,7 @@ def _write_centroids(job: Job, num_clusters: int, flow: Dataflow) -> str:
 
 def sample_embeddings(job: Job, fraction: float, block: int) -> pa.Table:
     """Return a fraction of a block's distinct rows, which are chosen by their content."""
-    rows = job.read_distinct(block, ["content", "key"])
+    rows = job.read_distinct(block, ["sample_id", "content", "key"])
     rows = rows.filter(mix(rows["content"].to_numpy()) / 2.0**64 <= fraction)
     return rows.append_column(GROUP_KEY, pa.array(np.zeros(len(rows), np.int64)))
 
@@ -124,7 +129,9 @@ def cluster_sample(job: Job, num_clusters: int, path: str, sample: pa.Table) -> 
     """Write the centroids of the sample's distinct embeddings. Returns no rows."""
     _, distinct = np.unique(sample["content"].to_numpy(), return_index=True)
     centroids = train_centroids(sample["key"].take(distinct), num_clusters)
-    job.write(path, pa.table({"centroid": centroids}))
+    # A centroid may equal one embedding, so its file names all samples, in its first row.
+    ids = [sorted(sample["sample_id"].to_pylist()), *[None] * (len(centroids) - 1)]
+    job.write(path, pa.table({"centroid": centroids, "sample_ids": ids}))
     return pa.table({})
 
 
@@ -141,7 +148,7 @@ def assign_clusters(job: Job, index: Index, block: int) -> pa.Table:
     clusters = np.full((len(rows), job.search.semantic.probes), -1, np.int32)
     clusters[:, 0] = known["cluster"].fill_null(0).to_numpy()
     if index.centroids and is_query.any():
-        centroids = job.storage.read_table(index.centroids)["centroid"]
+        centroids = job.storage.read_table(index.centroids, ["centroid"])["centroid"]
         clusters[is_query] = job.search.find_clusters(rows["key"].filter(is_query), centroids)
 
     columns = {
@@ -190,3 +197,36 @@ def write_known(job: Job, index: Index, part: int, rows: pa.Table) -> str:
     path = f"{job.table}/{INDEX_FOLDER}/{job.name}/{name}{SUFFIX}"
     job.storage.write_rows(path, rows.combine_chunks())
     return path
+
+
+def list_tainted_files(storage: Storage, table: str, affected: Collection[str]) -> list[str]:
+    """Return all files of a table's index if its centroids may reveal a removed sample, or else [].
+
+    ``affected`` has the table's files that name such a sample.
+    """
+    paths = own_files(storage, f"{table}/{INDEX_FOLDER}")
+    for path in paths:
+        if path.endswith(f"/{_CENTROIDS}"):
+            is_named = "sample_ids" in storage.read_rows(path, []).column_names
+            if path in affected or not is_named:
+                return paths
+    return []
+
+
+def has_known_rows(path: str) -> bool:
+    """Return whether a path is that of a part's file in an index."""
+    in_index = Tables.DUPLICATES.includes(path) and f"/{INDEX_FOLDER}/" in path
+    return in_index and not path.endswith(f"/{_CENTROIDS}")
+
+
+def blank_rows(storage: Storage, path: str, numbers: Sequence[int]) -> None:
+    """Erase the id and the content of some known rows.
+
+    Their ``set_name`` stays, so the next update takes them for removed, and regroups their sets.
+    """
+    rows = storage.read_table(path)
+    is_blank = pa.array(np.isin(np.arange(len(rows)), numbers))
+    for name, blank in (("sample_id", ""), ("content", 0), ("details_hash", None)):
+        values = pc.if_else(is_blank, pa.scalar(blank, rows[name].type), rows[name])
+        rows = rows.set_column(rows.column_names.index(name), name, values)
+    storage.write_rows(path, rows)

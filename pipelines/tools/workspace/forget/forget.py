@@ -13,7 +13,7 @@ that search to show that the steps are complete.
 
 import io
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -34,7 +34,12 @@ from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.tags import list_tags
 from nextscale.infra.text import read_text
 from nextscale.infra.wording import count_of
-from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER
+from nextscale.pipelines.decisions.duplicates.index import (
+    INDEX_FOLDER,
+    blank_rows,
+    has_known_rows,
+    list_tainted_files,
+)
 from nextscale.pipelines.engine.id_search import Rows
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -401,12 +406,13 @@ def _read_names(path: str) -> list[str]:
 def find_places(storage: Storage, removal: Removal) -> Places:
     """Find the table rows, answers, downloads, exports and other files that a takedown affects."""
     tables = (table for table in catalog.table_paths(storage) if not Tables.PACKS.includes(table))
+    rows = {table: affected_files(storage, table, removal) for table in tables}
     return Places(
-        rows={table: affected_files(storage, table, removal) for table in tables},
+        rows=rows,
         answers=affected_answers(storage, removal),
         downloads=affected_downloads(storage, removal),
         exports=list(affected_exports(storage, removal.samples)),
-        others=dict(_derived_files(storage)),
+        others=dict(_derived_files(storage, rows)),
     )
 
 
@@ -450,17 +456,20 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
         yield f"  {path:<30} {kind}"
 
 
-def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
+def _derived_files(
+    storage: Storage, rows: Mapping[str, Collection[str]]
+) -> Iterator[tuple[str, str]]:
     """Yield the path and a description of each file that a takedown deletes without searching it.
 
     Such files may contain the samples, but have no id column by which they could be filtered.
+    ``rows`` has the files of each table that name the samples.
     """
     for path in index.unusable_files(storage):
         yield path, "index, which the next search writes again"
     for table in catalog.table_paths(storage, {Tables.DUPLICATES}):
         for path in own_files(storage, f"{table}/_units"):
             yield path, "unfinished search of a killed run"
-        for path in own_files(storage, f"{table}/{INDEX_FOLDER}"):
+        for path in list_tainted_files(storage, table, rows[table]):
             yield path, "index of duplicates, which the next search writes again"
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         for path in unfinished_files(storage, table):
@@ -497,7 +506,10 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
 
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():
-        replaced_files |= purge_table(storage, table, removal, affected)
+        for path in filter(has_known_rows, affected):
+            blank_rows(storage, path, affected[path])
+        others = {path: rows for path, rows in affected.items() if not has_known_rows(path)}
+        replaced_files |= purge_table(storage, table, removal, others)
     for path in places.others:  # These files cannot be filtered by id (see `_derived_files`).
         storage.remove(path)
     purge_traces(storage, removal.documents)

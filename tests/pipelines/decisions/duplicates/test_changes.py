@@ -17,6 +17,12 @@ from nextscale.pipelines.decisions.duplicates import blocks, update
 from nextscale.pipelines.decisions.duplicates.buckets import Search
 from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, Cropped
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
+from nextscale.pipelines.decisions.duplicates.index import (
+    blank_rows,
+    has_known_rows,
+    list_tainted_files,
+)
+from nextscale.pipelines.engine.id_search import Ids, find_rows
 from tests.pipelines.decisions.duplicates.example_rows import (
     CONFIG,
     CROPPED,
@@ -186,7 +192,17 @@ def test_an_update_only_copies_and_compares_affected_rows(tmp_path, kind, copied
     assert files == sorted(record.metadata["files"])
     assert first.metadata["files"] != record.metadata["files"]
 
-    # A takedown deletes the index.
+    # A takedown blanks its row, so only the copy of this row is searched again.
+    removed = rows.pop(5)["sample_id"]
+    wanted = {"sample_id": Ids(frozenset([removed])), "sample_ids": Ids(frozenset([removed]))}
+    affected = find_rows(storage, files, wanted)
+    for path in filter(has_known_rows, affected):
+        blank_rows(storage, path, affected[path])
+    has_centroids = kind in CROPPED.embedding_kinds
+    assert sorted(list_tainted_files(storage, record.table, affected)) == has_centroids * files
+    assert len(find_rows(storage, files, wanted)) == has_centroids
+    assert update_to(rows)[1] == [5, 16]  # Row 16 has moved to the first part.
+
     storage.remove(f"{record.table}/_state")
     assert len(update_to(rows[1:])[1]) == len(rows) - 1
 
