@@ -57,4 +57,5 @@ class TextRecipe(Recipe):
                 f"scores.{group.name}: texts have no images for `reference_images`: use "
                 "`reference_texts`"
             )
-        return (TextProbe(), *group.operators)
+        others = (item for item in group.operators if not isinstance(item, TextProbe))
+        return (TextProbe(), *others)
