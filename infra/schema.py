@@ -71,9 +71,11 @@ CORRECTED = "corrected_caption"
 """The column of `AMENDMENTS` with a caption that is final, so that no operator replaces it."""
 ANSWERS_COLUMN = "_answers"
 """An optional input column of operators, with the answers of a server by their keys, as JSON."""
+FILE_HASH = "_file_hash"
+"""An optional input column with the hash of a file that was not read, as its answers are known."""
 SHOWN_PART = "shown_part"
 """An optional input column that names the part of a file which is left after decoding, or ""."""
-IDENTIFYING = ("content_hash", "sha256", "input_sha256", "crop", SHOWN_PART)
+IDENTIFYING = ("content_hash", "sha256", "input_sha256", "crop", SHOWN_PART, FILE_HASH)
 """The optional columns by which operators find stored answers (see `operators.vlm.shown`)."""
 ROUTED_STYLE = "routed_style"
 """An input column of captions, with the name of the first style whose `when` an image meets."""

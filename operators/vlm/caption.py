@@ -17,7 +17,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.schema import CAPTIONS, CHOICES, ROUTED_STYLE, SHOWN_PART
+from nextscale.infra.schema import CAPTIONS, CHOICES, FILE_HASH, ROUTED_STYLE, SHOWN_PART
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures, TokenIds, features_of
@@ -344,12 +344,16 @@ class Caption(RequestParameters):
         probe = self.probe
         if probe is None:
             return show_column(batch, "image", short_side)
-        has_crops = SHOWN_PART in batch.column_names
-        crops = batch[SHOWN_PART].to_pylist() if has_crops else [None] * len(batch)
-        files = zip(batch["bytes"].fill_null(b"").to_pylist(), crops, strict=True)
-        images = compute_rows(
-            errors, "probe", files, lambda file: show_file(file[0], probe, file[1], short_side)
+        crops, hashes = (
+            batch[name].to_pylist() if name in batch.column_names else [None] * len(batch)
+            for name in (SHOWN_PART, FILE_HASH)
         )
+
+        def show(data: bytes, crop: str | None, file_hash: str | None) -> Shown:
+            return show_file(data, probe, crop, short_side, file_hash)
+
+        files = zip(batch["bytes"].fill_null(b"").to_pylist(), crops, hashes, strict=True)
+        images = compute_rows(errors, "probe", files, lambda file: show(*file))
         return self.changes.apply(batch, images, errors) if self.changes else images
 
     def _fill_routed_styles(self, values: dict[str, Any]) -> list[FilledStyle]:

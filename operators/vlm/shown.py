@@ -56,11 +56,18 @@ class Shown(Sequence[Pixels]):
         return self._pixels[index]
 
 
-def show_file(data: bytes, probe: Probe, crop: str | None, short_side: int = SHORT_SIDE) -> Shown:
+def show_file(
+    data: bytes,
+    probe: Probe,
+    crop: str | None,
+    short_side: int = SHORT_SIDE,
+    file_hash: str | None = None,
+) -> Shown:
     """Show an image file as a probe decodes it.
 
     ``crop`` is its score of that name, "" if it has no bars, or None if that is not known. In the
     last case, a probe that removes bars decodes the file at once, and may raise DecodeError.
+    ``file_hash`` stands for ``data`` that was not read.
     """
     if short_side > SHORT_SIDE:  # The probe's default must not limit a size that was asked for.
         probe = replace(probe, short_side=max(probe.short_side, short_side))
@@ -69,7 +76,7 @@ def show_file(data: bytes, probe: Probe, crop: str | None, short_side: int = SHO
         crop = ""
     elif crop is None:
         crop = decode_once()[0]["crop"] or ""
-    view = View(hash_file(data), min(probe.short_side, short_side), crop)
+    view = View(file_hash or hash_file(data), min(probe.short_side, short_side), crop)
     return Shown([view], lambda: [decode_once()[1]])
 
 

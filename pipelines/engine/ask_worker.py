@@ -24,6 +24,7 @@ from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.questions import (
     HANDED,
     Span,
+    describe_files,
     prepare_questions,
     read_spans,
     with_answers,
@@ -137,15 +138,18 @@ class AskWorker:
             retried_ids = set(rows["sample_id"].filter(is_retried).to_pylist())
 
             answers = PendingAnswers(self._answerer, rows)
-            for batch in split_batches(rows, self._job.phase.pool.batch_rows):
-                self._send(batch, retried_ids, answers)
+            batches = split_batches(rows, self._job.phase.pool.batch_rows)
+            facts = pa.concat_tables([self._send(batch, retried_ids, answers) for batch in batches])
 
         # The answers are stored before the span's file exists, so that a kill cannot lose them.
-        table = pa.table([rows["sample_id"], answers.wait()], HANDED)
+        table = pa.table([rows["sample_id"], answers.wait(), *facts.columns], HANDED)
         self._job.storage.write_part(span.path(self._job, self._index), table, HANDED, "sample_id")
 
-    def _send(self, rows: pa.Table, retried_ids: set[str], answers: PendingAnswers) -> None:
-        """Queue a batch's questions. A row counts as done with the answer to its last one."""
+    def _send(self, rows: pa.Table, retried_ids: set[str], answers: PendingAnswers) -> pa.Table:
+        """Queue a batch's questions, and return its `FILE_FACTS`.
+
+        A row counts as done with the answer to its last question.
+        """
         if self._error is not None:
             raise self._error
         with self._answerer.decoding, use_answers(self._stored):
@@ -156,6 +160,7 @@ class AskWorker:
         self._count_rows(len(rows) - len(last_answers))
         for answer in last_answers:
             answer.add_done_callback(lambda future: self._count_rows(not future.exception()))
+        return describe_files(self._job, loaded)
 
     def _count_rows(self, num_rows: int) -> None:
         with self._activity:

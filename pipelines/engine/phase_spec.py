@@ -108,6 +108,8 @@ class PhaseSpec:
     gpu_unit_rows: int | None = None
     # Returns whether a part needs its operators' networks. If none does, no GPU is reserved.
     needs_network: Callable[[Storage, int], bool] | None = None
+    # Loads rows that a server has answered without reading their files again, or returns None.
+    load_answered: Callable[[Storage, pa.Table], pa.Table | None] | None = None
     # The workspace with the answers of models, if the table is in a temporary one.
     answers_in: Storage | None = None
     max_failed: float = 1.0  # A larger fraction of failed rows stops it (see `failed_rows`).

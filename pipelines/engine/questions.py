@@ -10,15 +10,18 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import ANSWERS_COLUMN
+from nextscale.infra.schema import ANSWERS_COLUMN, FILE_HASH, hash_file
 from nextscale.operators.operator import apply
 from nextscale.operators.vlm.answerer import Asked
 from nextscale.operators.vlm.answers import with_sample_ids
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST, content_digests
 from nextscale.pipelines.engine.stages import operators_for_questions
 
-HANDED = pa.schema({"sample_id": pa.string(), ANSWERS_COLUMN: pa.string()})
+FILE_FACTS = pa.schema({CONTENT_DIGEST: pa.uint64(), FILE_HASH: pa.string()})
+"""What the phase needs to know about a row's file, so that it need not read it again."""
+HANDED = pa.schema([("sample_id", pa.string()), (ANSWERS_COLUMN, pa.string()), *FILE_FACTS])
 _PREFIX = "answers-"
 
 
@@ -40,14 +43,40 @@ def read_spans(job: Job, part: int) -> pa.Table:
     folder = job.asked_folder(part)
     names = [name for name in job.storage.names(folder) if name.startswith(_PREFIX)]
     tables = job.read_units([f"{folder}/{name}" for name in reversed(names)])
-    return pa.concat_tables([HANDED.empty_table(), *tables]).combine_chunks()
+    return pa.concat_tables(
+        [HANDED.empty_table(), *tables], promote_options="default"
+    ).combine_chunks()
 
 
 def with_answers(batch: pa.Table, spans: pa.Table) -> pa.Table:
     """Append `ANSWERS_COLUMN` from a result of `read_spans`. A row without a span gets null."""
+    return batch.append_column(ANSWERS_COLUMN, _align(spans, batch)[ANSWERS_COLUMN])
+
+
+def _align(spans: pa.Table, batch: pa.Table) -> pa.Table:
     own_rows = spans.filter(pc.is_in(spans["sample_id"], batch["sample_id"].combine_chunks()))
-    positions = pc.index_in(batch["sample_id"], own_rows["sample_id"].combine_chunks())
-    return batch.append_column(ANSWERS_COLUMN, own_rows[ANSWERS_COLUMN].take(positions))
+    return own_rows.take(pc.index_in(batch["sample_id"], own_rows["sample_id"].combine_chunks()))
+
+
+def describe_files(job: Job, loaded: pa.Table) -> pa.Table:
+    """Return the `FILE_FACTS` of loaded rows, or nulls if the phase reads their files anyway."""
+    if job.phase.load_answered is None:
+        return pa.Table.from_pylist([{}] * len(loaded), FILE_FACTS)
+    hashes = [hash_file(data) if data else None for data in loaded["bytes"].to_pylist()]
+    return pa.table([content_digests(loaded, job.read_columns(loaded)), hashes], FILE_FACTS)
+
+
+def load_answered(job: Job, rows: pa.Table, spans: pa.Table) -> pa.Table | None:
+    """Load rows with their `FILE_FACTS` instead of their files, or return None if one is needed."""
+    facts = _align(spans, rows)
+    if job.phase.load_answered is None or facts[FILE_HASH].null_count:
+        return None
+    loaded = job.phase.load_answered(job.storage, rows)
+    if loaded is None:
+        return None
+    for name in FILE_FACTS.names:
+        loaded = loaded.append_column(name, facts[name])
+    return loaded
 
 
 def prepare_questions(job: Job, index: int, loaded: pa.Table) -> pa.Table:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -10,11 +11,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import WorkerError
-from nextscale.infra.schema import ERROR_TYPE, PREVIOUS
+from nextscale.infra.schema import ERROR_TYPE, FILE_HASH, PREVIOUS
 from nextscale.infra.tables.accounting import USED
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.questions import read_spans, with_answers
+from nextscale.pipelines.engine.questions import load_answered, read_spans, with_answers
 from nextscale.pipelines.engine.reuse import (
     OLD,
     PreviousRows,
@@ -66,12 +67,23 @@ class UnitReader:
             yield Batch(len(rows), reused, changed)
 
     def _with_answers(self, part: int, batch: pa.Table) -> pa.Table:
-        """Add the answers that servers have given before the phase. The last part is cached."""
+        """Add the answers that servers have given before the phase."""
         if not any(operator.asks_server for operator in self.job.phase.operators):
             return batch
+        return with_answers(batch, self._read_spans(part))
+
+    def _read_spans(self, part: int) -> pa.Table:
+        """Return `read_spans`. The last part is cached."""
         if self.spans is None or self.spans[0] != part:
             self.spans = part, read_spans(self.job, part)
-        return with_answers(batch, self.spans[1])
+        return self.spans[1]
+
+    def _load_batch(self, part: int, rows: pa.Table) -> pa.Table:
+        """Add the media to some rows, unless only the questions to a server have needed them."""
+        loaded = None
+        if self.job.phase.load_answered is not None:
+            loaded = load_answered(self.job, rows, self._read_spans(part))
+        return self.job.phase.input.load(self.job.storage, rows) if loaded is None else loaded
 
     def _previous_rows(self, part: int) -> PreviousRows:
         """Return a part's rows to compute and their previous values. The last part is cached."""
@@ -94,7 +106,10 @@ class UnitReader:
 
         # The content digest covers the media, while the input digest only covers the row and its
         # file's size and date. `OLD` is the index of the row's stored result, or null.
-        new_digests = content_digests(loaded, self.job.read_columns(loaded))
+        if FILE_HASH in loaded.column_names:  # The files were hashed for their questions.
+            new_digests = loaded[CONTENT_DIGEST]
+        else:
+            new_digests = content_digests(loaded, self.job.read_columns(loaded))
         loaded = set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST])
         loaded = set_column(loaded, CONTENT_DIGEST, new_digests)
         if rows[OLD].null_count == len(rows) and not self.job.phase.reads_previous:
@@ -118,8 +133,7 @@ class UnitReader:
 
         From a remote store, the next batch is prefetched in a thread.
         """
-        phase = self.job.phase
-        storage = self.job.storage
+        load = partial(self._load_batch, unit["part"])
         if not len(unit_rows):
             return
         batches = split_batches(unit_rows, unit["batch_rows"])
@@ -130,14 +144,14 @@ class UnitReader:
             # Reading local files ahead in a thread costs more than it saves: passing the
             # interpreter's lock between threads took 10% of the time.
             for rows in batches:
-                yield rows, phase.input.load(storage, rows)
+                yield rows, load(rows)
             return
         with ThreadPoolExecutor(1) as thread:
-            prefetch = thread.submit(phase.input.load, storage, batches[0])
+            prefetch = thread.submit(load, batches[0])
             for index, rows in enumerate(batches):
                 loaded = prefetch.result()
                 if index + 1 < len(batches):
-                    prefetch = thread.submit(phase.input.load, storage, batches[index + 1])
+                    prefetch = thread.submit(load, batches[index + 1])
                 yield rows, loaded
 
     def _load_watched(

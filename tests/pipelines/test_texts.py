@@ -290,6 +290,13 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(texts: Path, tmp_pat
         recomputed_tables(dataclasses.replace(recipe, sources=(first, other_columns)))
 
 
+def test_a_recipe_may_list_the_probe_that_always_runs(texts: Path, tmp_path: Path) -> None:
+    recipe = make_recipe(
+        tmp_path / "ws", texts, scores=[{"name": "a", "operators": ["text_probe"]}]
+    )
+    assert len(recipe.score_operators(recipe.scores[0])) == 1
+
+
 def test_mistakes_are_reported_before_any_work(
     texts: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

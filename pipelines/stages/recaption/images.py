@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SOURCE_TEXT_SCORES
+from nextscale.infra.schema import CAPTIONS, ROUTED_STYLE, SHOWN_PART, SOURCE_TEXT_SCORES
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.missing_features import MissingFeatures
@@ -27,7 +28,7 @@ from nextscale.pipelines.decisions.columns import (
 )
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import is_transient
+from nextscale.pipelines.engine.phase_spec import Input, is_transient
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import score_schemas
 from nextscale.pipelines.sources.parts import dataset_parts
@@ -135,7 +136,26 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     with_probe = (probe, *phase.operators)
     needs_all_pixels = any("image" in operator.reads for operator in phase.operators)
     operators = with_probe if needs_all_pixels else phase.operators
-    return replace(phase, operators=operators, spec={"operators": with_probe})
+    phase = replace(phase, operators=operators, spec={"operators": with_probe})
+    if not caption.asks_server or needs_all_pixels or caption.changes:
+        return phase
+
+    without_files: Input = replace(kept, media=False)
+    required = [SHOWN_PART] if needs_crops else []
+    if isinstance(phase.input, EmbeddedInput):
+        without_files = replace(phase.input, kept=replace(kept, media=False))
+        required.append(phase.input.column)
+    return replace(phase, load_answered=partial(_load_without_files, without_files, required))
+
+
+def _load_without_files(
+    input_: Input, required: Sequence[str], storage: Storage, rows: pa.Table
+) -> pa.Table | None:
+    """Load rows with null ``bytes``, or return None if a ``required`` value needs their pixels."""
+    loaded = input_.load(storage, rows)
+    if any(name not in loaded.column_names or loaded[name].null_count for name in required):
+        return None
+    return loaded.append_column("bytes", pa.nulls(len(loaded), pa.large_binary()))
 
 
 def find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:

@@ -1,15 +1,21 @@
 """`captions.keep_given_if` decides which given captions a model rewrites, or a rule rejects."""
 
 import json
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.engine import unit_reader
+from nextscale.pipelines.engine.row_inputs import row_versions
 from nextscale.pipelines.run import check
+from nextscale.pipelines.stages.inputs import KeptInput
 from nextscale.tests.chat_server import chat_server, completion
 from tests.pipelines.stages.recaption.example_captions import (
     WRITTEN_CAPTION,
@@ -118,3 +124,23 @@ def test_a_mistake_in_the_condition_is_reported_at_its_place(condition, problem)
     save_captioned_images(GOOD)
     with pytest.raises(ConfigError, match=rf"^captions\.keep_given_if: .*{problem}"):
         check(load_starter({"captions.keep_given_if": condition}))
+
+
+def test_a_file_is_only_read_for_its_question(curate_here, captioner):
+    changes, _ = captioner
+    save_captioned_images(GOOD, MENU)
+    records = []
+    for workspace, num_reads in (("once", 2), ("twice", 4)):
+        recipe = load_starter(changes | {"workspace": workspace})
+        with ExitStack() as patches:
+            if workspace == "twice":
+                patches.enter_context(patch.object(unit_reader, "load_answered", return_value=None))
+            load = patches.enter_context(
+                patch.object(KeptInput, "load", autospec=True, side_effect=KeptInput.load)
+            )
+            curate_here(recipe)
+        reads = [call.args for call in load.call_args_list if call.args[0].captions is None]
+        assert sum(len(rows) for kept, _, rows in reads if kept.media) == num_reads
+        record = load_record(recipe.storage, f"captions/{recipe.dataset}")
+        records.append(row_versions(recipe.storage, record, 0))
+    assert records[0] == records[1]
