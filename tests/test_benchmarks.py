@@ -73,6 +73,9 @@ CASES = {
         "blocklists <jpegs> 2000 md5 pdq",
         r"2,000 entries: # CPU s(?s:.*)PDQ, of 2: \{'compressed': 2, .*'others': 0\}",
     ),
+    "breadth": Case(
+        "breadth work texts --scale 0.001", r"\| a chat, to its pack \| CPU ms \| -?# \| #"
+    ),
     "busy_workers": Case(
         "busy_workers 0.001", r"the whole phase: 64 rows in # s, # busy cores", is_nightly=False
     ),
@@ -165,7 +168,7 @@ CASES = {
         r"\| images \| nextscale, default scores (\| # ){3}\| 1[01] \|",
     ),
     "peers-texts": Case(
-        "peers text-quality text-duplicates --rounds 1 --scale 0.005 --without-peers",
+        "peers text-quality text-duplicates --rounds 1 --scale 0.01 --without-peers",
         r"\| text-quality \| nextscale (?s:.*)\| text-duplicates \| nextscale (\| # ){4}\|",
     ),
     "quality-cameras": Case(
@@ -500,7 +503,11 @@ def test_the_benchmark_prints_its_result(case: Case, request: pytest.FixtureRequ
 def list_benchmarks() -> set[str]:
     """Return the names of the modules and packages in benchmarks/."""
     folder = ROOT / "benchmarks"
-    modules = {path.stem for path in folder.glob("*.py")} - {"__init__", "local_traffic"}
+    modules = {path.stem for path in folder.glob("*.py")} - {
+        "__init__",
+        "local_traffic",
+        "process_times",
+    }
     return modules | {path.parent.name for path in folder.glob("*/*.py")}
 
 

@@ -7,13 +7,11 @@ import re
 import resource
 import time
 from collections.abc import Callable
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from contextlib import redirect_stderr, redirect_stdout
 from functools import cache
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any, NamedTuple
-
-import psutil
 
 
 class Result(NamedTuple):
@@ -26,27 +24,28 @@ class Result(NamedTuple):
 
 
 def used_cpu_s() -> float:
-    """Return the CPU seconds of this process and of all its children, also the ended ones."""
+    """Return the CPU seconds of this process, and of the children that it has waited for."""
     ended = resource.getrusage(resource.RUSAGE_CHILDREN)
-    total_s = time.process_time() + ended.ru_utime + ended.ru_stime
-    for child in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            total_s += sum(child.cpu_times()[:4])
-    return total_s
+    return time.process_time() + ended.ru_utime + ended.ru_stime
 
 
-def time_call(work: Callable[..., object], *arguments: Any, **options: Any) -> float:
+def time_call(work: Callable[..., object], *arguments: Any) -> float:
     started_s = used_cpu_s()
-    work(*arguments, **options)
+    work(*arguments)
     return used_cpu_s() - started_s
 
 
-def time_per_row_ms(work: Callable[[int], object], num_rows: int) -> float:
+def time_per_row_ms(
+    work: Callable[[int], object], num_rows: int, clock: Callable[[], float] = used_cpu_s
+) -> float:
     """Return what a further row costs. ``work`` gets three sizes, the first of which warms up."""
     small = max(2, num_rows // 10)
-    work(small - 1)
-    small_s = time_call(work, small)
-    return 1000 * (time_call(work, small + num_rows) - small_s) / num_rows
+    times_s = []
+    for size in (small - 1, small, small + num_rows):
+        started_s = clock()
+        work(size)
+        times_s.append(clock() - started_s)
+    return 1000 * (times_s[2] - times_s[1]) / num_rows
 
 
 def run_command(*arguments: object) -> None:

@@ -23,6 +23,7 @@ from nextscale.pipelines.engine.table import Table
 
 NUM_IMAGES = 600
 BUCKET = "s3://source"
+OUTSIDE = "outside of tables"
 
 
 def measure(folder: Path, scale: float) -> Iterator[Result]:
@@ -48,6 +49,7 @@ def measure(folder: Path, scale: float) -> Iterator[Result]:
         with count_bytes() as bytes_by_table:
             run_command("pack", write_recipe(folder / "photos.yaml", tree), "--num-cpus", 1)
 
+    del bytes_by_table[OUTSIDE]  # The checks before a run only read the first samples.
     for table, num_bytes in (*bytes_by_table.items(), ("all tables", bytes_by_table.total())):
         yield Result(f"reading from S3 for {table}", "MB", num_bytes / 1e6, len(tar) / 1e6)
 
@@ -75,7 +77,7 @@ def serve(module: str, *arguments: str) -> Iterator[str]:
 def count_bytes() -> Iterator[Counter[str]]:
     """Count the bytes that S3 sends, by the kind of table that is being computed."""
     counts: Counter[str] = Counter()
-    tables = ["the checks and the summary"]
+    tables = [OUTSIDE]
     call = S3FileSystem._call_s3
     materialize = Table.materialize
 

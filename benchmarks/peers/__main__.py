@@ -4,24 +4,28 @@
 
 Each tool is installed in its own environment, `workspace/peers/NAME`. The tools take turns, so that
 a busy machine slows all of them. Speeds are items per second of CPU time, summed over all processes
-of a tool, without imports and the start of Ray. Memory is the peak of the sum of all processes, in
-which shared pages count once. The physical limit is the part of the work that no tool can avoid.
+of a tool. The time for a tenth of the data is subtracted, which leaves out the start of workers and
+models. Memory is the peak of the sum of all processes, in which shared pages count once.
+The physical limit is the part of the work that no tool can avoid.
 """
 
 import argparse
 import json
 import platform
+import site
 import statistics
 import subprocess
 import sys
 import tempfile
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date
 from importlib import import_module
 from pathlib import Path
 
 import psutil
+
+from benchmarks.process_times import TreeClock
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = Path("workspace/peers").absolute()
@@ -34,13 +38,18 @@ PACKAGES = {
         "aiohttp",
     ],
     "datatrove": ["datatrove[io,processing]==0.10.1", "spacy", "orjson"],
+    "nemo-curator": ["nemo-curator==1.4.0", "nvidia-dali-cuda120"],
 }
+SHARES_PACKAGES = ("nemo-curator",)  # It then runs on the same PyTorch and Ray as we do.
+SMALL = 0.1
 ROWS = {
     # row: module, and the functions of the programs with their environment ("": our own)
     "images": (
         "images",
         {"limit": "", "nextscale": "", "nextscale_default": "", "data_juicer": "data-juicer"},
     ),
+    "image-tars": ("tars", {"limit": "", "nextscale": "", "curator": "nemo-curator"}),
+    "text-tokens": ("tokens", {"limit": "", "nextscale": "", "curator": "nemo-curator"}),
     "text-quality": (
         "texts",
         {"limit": "", "nextscale_quality": "", "datatrove_quality": "datatrove"},
@@ -86,13 +95,17 @@ def compare(row: str, rounds: int, scale: float, *, with_peers: bool) -> None:
         programs = {function: name for function, name in programs.items() if not name}
     pythons = {function: install(name) for function, name in programs.items()}
     with tempfile.TemporaryDirectory(dir=ENVIRONMENTS) as temporary:
-        folder = Path(temporary, "data")
-        folder.mkdir()
-        count = import_module(f"benchmarks.peers.{module}").write_data(folder, scale)
+        write_data = import_module(f"benchmarks.peers.{module}").write_data
+        small, large = (Path(temporary, name) for name in ("small", "large"))
+        small.mkdir()
+        large.mkdir()
+        count = write_data(large, scale) - write_data(small, SMALL * scale)
         runs: dict[str, list[Measurement]] = {function: [] for function in programs}
         for _ in range(rounds):
             for function, python in pythons.items():
-                runs[function].append(measure([python, module, function, str(folder)]))
+                start, run = (measure([python, module, function, str(f)]) for f in (small, large))
+                # In a test, the noise may exceed the work.
+                runs[function].append(replace(run, cpu_s=max(run.cpu_s - start.cpu_s, 1e-6)))
     limits = [run.cpu_s for run in runs["limit"]]
     for function, results in runs.items():
         speed = count / statistics.median(run.cpu_s for run in results)
@@ -113,6 +126,10 @@ def install(name: str) -> str:
     folder = ENVIRONMENTS / name
     if not (folder / ".complete").exists():
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
+        if name in SHARES_PACKAGES:
+            [packages] = folder.glob("lib/*/site-packages")
+            line = f"import site; site.addsitedir({site.getsitepackages()[0]!r})\n"
+            (packages / "shared.pth").write_text(line, encoding="utf-8")
         pip = [folder / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, *PACKAGES[name]], check=True, stdout=sys.stderr)
         (folder / ".complete").touch()
@@ -137,20 +154,22 @@ def measure(command: list[str]) -> Measurement:
     for line in process.stdout:
         if line == "start\n":
             break
-    started = cpu_s(process.pid)
+    clock = TreeClock(process.pid)
+    started = clock.read_cpu_s()
     peak = 0.0
     ended = threading.Event()
 
     def watch() -> None:
         nonlocal peak
         while not ended.wait(0.5):
-            peak = max(peak, memory_mib(process.pid))
+            peak = max(peak, memory_mib(clock))
 
     watcher = threading.Thread(target=watch)
     watcher.start()
-    result = next((line for line in process.stdout if line.startswith('{"kept"')), "")
-    spent = cpu_s(process.pid) - started
-    peak = max(peak, memory_mib(process.pid))
+    with clock:
+        result = next((line for line in process.stdout if line.startswith('{"kept"')), "")
+        spent = clock.read_cpu_s() - started
+    peak = max(peak, memory_mib(clock))
     ended.set()
     watcher.join()
     process.communicate()
@@ -162,28 +181,9 @@ def measure(command: list[str]) -> Measurement:
     return Measurement(max(spent, values["cpu_s"]), peak, values["kept"])
 
 
-def processes(pid: int) -> list[psutil.Process]:
-    try:
-        root = psutil.Process(pid)
-        return [root, *root.children(recursive=True)]
-    except psutil.NoSuchProcess:
-        return []
-
-
-def cpu_s(pid: int) -> float:
-    """Return the CPU time of a process and its children, including those that have ended."""
-    total = 0.0
-    for process in processes(pid):
-        try:
-            total += sum(process.cpu_times()[:4])
-        except psutil.NoSuchProcess:
-            continue
-    return total
-
-
-def memory_mib(pid: int) -> float:
+def memory_mib(clock: TreeClock) -> float:
     total = 0
-    for process in processes(pid):
+    for process in clock.list_processes():
         try:
             total += process.memory_full_info().pss
         except (psutil.NoSuchProcess, psutil.AccessDenied):

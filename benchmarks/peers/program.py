@@ -8,10 +8,12 @@ import importlib
 import json
 import sys
 import time
+from pathlib import Path
 
 if __name__ == "__main__":
     module, function, folder = sys.argv[1:]
-    work = getattr(importlib.import_module(module), function)(folder)
+    sys.path[0] = str(Path(__file__).parents[2])
+    work = getattr(importlib.import_module(f"benchmarks.peers.{module}"), function)(folder)
     print("start", flush=True)
     started = time.process_time()
     result = work()

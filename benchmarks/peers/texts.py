@@ -5,26 +5,37 @@ from collections.abc import Callable
 from pathlib import Path
 
 BATCH_ROWS = 256
-CHARACTERS = 2_500  # of a text: about a page
+GOPHER_RULES = """
+    num_words BETWEEN 50 AND 100000 AND mean_word_chars BETWEEN 3 AND 10
+    AND symbol_fraction <= 0.1 AND bullet_line_fraction <= 0.9 AND ellipsis_line_fraction <= 0.3
+    AND letter_word_fraction >= 0.8 AND stop_words >= 2 AND repeated_line_fraction <= 0.3
+    AND repeated_line_char_fraction <= 0.2 AND top_2gram_fraction <= 0.2
+    AND top_3gram_fraction <= 0.18 AND top_4gram_fraction <= 0.16
+    AND repeated_5gram_fraction <= 0.15 AND repeated_10gram_fraction <= 0.1
+"""
 Work = Callable[[], dict[str, int]]
 
 
-def write_data(folder: Path, scale: float) -> int:
-    """Write pages of English prose: the licenses of the installed packages.
+def write_data(folder: Path, scale: float, num_texts: int = 2_000) -> int:
+    """Write pages of sentences from Python's reference, on which all tools should agree.
 
-    Every fifth page appears twice, the second time without its first words.
+    Of ten pages, one is too short, one repeats a line, and two are near-copies of other pages.
     """
-    from importlib.metadata import distributions
+    from benchmarks.breadth.measure import draw_text
 
-    files = [file for package in distributions() for file in package.files or ()]
-    licenses = {file.read_text() for file in files if file.name.lower().startswith("licen")}
-    prose = "\n".join(sorted(licenses))
-    count = round(2_000 * scale)
+    def draw_page(number: int) -> str:
+        return "\n".join(draw_text((number, paragraph), 6) for paragraph in range(5))
+
+    count = max(10, round(num_texts * scale))
     with open(folder / "texts.jsonl", "w", encoding="utf-8") as file:
         for number in range(count):
-            is_copy = number % 5 == 4
-            start = (number - is_copy) * 1_997 % (len(prose) - CHARACTERS)
-            text = prose[start + 40 * is_copy : start + CHARACTERS]
+            text = draw_page(number)
+            if number % 5 == 4:
+                text = draw_page(number - 1).partition(" ")[2]
+            elif number % 10 == 0:
+                text = draw_text(number, 2)[:200]
+            elif number % 10 == 1:
+                text += f"\n{draw_text(number, 1)}" * 20
             file.write(json.dumps({"text": text, "id": str(number)}, ensure_ascii=False) + "\n")
     return count
 
@@ -56,22 +67,12 @@ def nextscale_quality(folder: str) -> Work:
 
     from nextscale.operators.text.text_probe import TextProbe
 
-    rules = """
-        num_words BETWEEN 50 AND 100000 AND mean_word_chars BETWEEN 3 AND 10
-        AND symbol_fraction <= 0.1 AND bullet_line_fraction <= 0.9 AND ellipsis_line_fraction <= 0.3
-        AND letter_word_fraction >= 0.8 AND stop_words >= 2 AND repeated_line_fraction <= 0.3
-        AND repeated_line_char_fraction <= 0.2 AND top_2gram_fraction <= 0.2
-        AND top_3gram_fraction <= 0.18
-        AND top_4gram_fraction <= 0.16 AND repeated_5gram_fraction <= 0.15
-        AND repeated_10gram_fraction <= 0.1
-    """
-
     def work() -> dict[str, int]:
         rows = _read(folder)
         batches = [rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS)]
         con = duckdb.connect()
         con.register("scores", pa.concat_tables([TextProbe()(batch) for batch in batches]))
-        [(kept,)] = con.execute(f"SELECT count(*) FROM scores WHERE {rules}").fetchall()
+        [(kept,)] = con.execute(f"SELECT count(*) FROM scores WHERE {GOPHER_RULES}").fetchall()
         return {"kept": kept}
 
     return work
