@@ -159,7 +159,10 @@ def check_operators(recipe: Recipe, other_columns: Collection[str] = ()) -> None
         # A group that opens media starts with a decoder. If the recipe does not list it, its
         # columns are registered without the check below, because several groups may write them.
         decoder = operators[0]
-        is_explicit = any(type(operator) is type(decoder) for operator in group.operators)
+        num_listed = [*map(type, group.operators)].count(type(decoder))
+        is_explicit = num_listed > 0
+        if is_explicit and [*map(type, operators)].count(type(decoder)) > num_listed:
+            raise ConfigError(f"{place}: {name_of(decoder)} runs in each group anyway: remove it")
         is_wrapper = isinstance(decoder, InnerReferences)  # It decodes a page's images itself.
         if not (reads_stored or is_explicit or is_wrapper):
             writer_by_column |= dict.fromkeys(decoder.writes.names, name_of(decoder))

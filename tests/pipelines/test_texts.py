@@ -296,6 +296,11 @@ def test_a_recipe_may_list_the_probe_that_always_runs(texts: Path, tmp_path: Pat
     )
     assert len(recipe.score_operators(recipe.scores[0])) == 1
 
+    source = {"name": "photos", "kind": "folder", "path": str(texts)}
+    tree = {"dataset": "d", "workspace": str(tmp_path), "sources": [source]}
+    with pytest.raises(ConfigError, match="Probe runs in each group anyway"):
+        check(build_recipe(tree | {"scores": [{"name": "a", "operators": ["probe"]}]}))
+
 
 def test_mistakes_are_reported_before_any_work(
     texts: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
