@@ -81,6 +81,11 @@ class Plan:
         return losses.open_documents(self.recipe.storage, self.recipe.dataset)
 
     @cached_property
+    def _packs(self) -> Output | None:
+        """The samples that the recipe's packs had before the run."""
+        return losses.open_packs(self.recipe.storage, Tables.PACKS.of(self.recipe.tokens_name))
+
+    @cached_property
     def exports(self) -> list[Storage]:
         """The exports of the dataset, unless the store of some export cannot be reached."""
         with suppress(StorageError):
@@ -121,7 +126,7 @@ class Plan:
         pack = recipe.pack
         if not with_packs or pack is None or (pack.mode, pack.outdated) == ("append", "keep"):
             return
-        packs = losses.open_packs(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
+        packs = self._packs
         stops = (pack.mode, pack.outdated) == ("append", "stop")
         plans = [(self, recipe.tokens_name)]
         changes = list(count_samples(packs, recipe.max_lost, plans, is_exact=is_exact))

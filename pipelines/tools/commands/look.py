@@ -105,7 +105,9 @@ def report(
     ] = None,
     images: Annotated[
         int | None,
-        option("Number of images to reconstruct from their codes, from 1 to 200 (default: 12)."),
+        option(
+            "Number of images to reconstruct, from 1 to 200 (default: 2, or 12 with --compare)."
+        ),
     ] = None,
     seed: Annotated[int, option("Seed for choosing the images to reconstruct.")] = 0,
     noise_variant: Annotated[
@@ -141,7 +143,9 @@ def report(
         return
 
     dataset = load(recipe, overrides)
-    num_images = 12 if images is None else images
+    # --codes decodes an image twice after each scale, which takes a minute on a CPU.
+    default_images = 12 if compare else 2
+    num_images = default_images if images is None else images
     if compare:
         from nextscale.pipelines.tools.reports.inspect.codes import check_options
         from nextscale.tokenize_offline.protocol import parse_tokenizer

@@ -91,7 +91,7 @@ def check_options(recipe: Recipe, num_documents: int, output: str | None) -> str
 def inspect_codes(
     recipe: Recipe,
     ids: Sequence[str] = (),
-    num_documents: int = 12,
+    num_documents: int = 2,
     seed: int = 0,
     noise_variant: int = 0,
     output: str | None = None,
