@@ -66,8 +66,17 @@ def write_recipe(path: Path, tree: dict[str, Any]) -> Path:
 
 @cache
 def _list_sentences() -> list[str]:
+    """Return sentences that share no four words, so that no text repeats itself by chance."""
     prose = " ".join(" ".join(topics.values()).split())
-    return sorted(set(re.findall(r"\b[A-Z][a-z]+ [a-zA-Z ,’-]{30,250}\.", prose)))
+    sentences = []
+    seen: set[tuple[str, ...]] = set()
+    for sentence in re.findall(r"\b[A-Z][a-z]+ [a-zA-Z ,’-]{30,250}\.", prose):
+        words = sentence.split()
+        phrases = {tuple(words[start : start + 4]) for start in range(len(words) - 3)}
+        if phrases and seen.isdisjoint(phrases):
+            sentences.append(sentence)
+            seen |= phrases
+    return sentences
 
 
 def draw_text(seed: object, num_sentences: int) -> str:

@@ -372,6 +372,15 @@ def part_fingerprint(
     return digest(row_spec, row_filter.identity, origin, *versions)
 
 
+def is_computed_from(record: TableRecord, parts: Iterable[Part]) -> bool:
+    """Return whether a table with a single input, such as tokens, has these parts as that input."""
+    expected = [
+        part_fingerprint(record.row_spec, record.row_filter, part.origin, [part.version])
+        for part in parts
+    ]
+    return expected == [part.fingerprint for part in record.parts]
+
+
 def row_spec(spec: Mapping[str, Any]) -> str:
     """Return a digest of the operators and the parameters of a table."""
     return digest(canonical(spec))

@@ -14,7 +14,6 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
-from functools import partial
 from typing import Any, NamedTuple
 
 import pyarrow.compute as pc
@@ -39,9 +38,10 @@ from nextscale.infra.tables.names import (
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import (
+    Part,
     TableRecord,
+    is_computed_from,
     load_record,
-    part_fingerprint,
     replaced_unix_s,
     runs_of,
 )
@@ -274,11 +274,10 @@ def _has_current_tokens(storage: Storage, table: str, record: dict[str, Any]) ->
         tokens = load_record(storage, Tables.TOKENS.of(name))
         if tokens is None or table not in tokens.inputs:
             continue
-        fingerprint = partial(part_fingerprint, tokens.row_spec, tokens.row_filter)
-        wanted = [part.fingerprint for part in tokens.parts]
-        if current and wanted == [fingerprint(p.origin, [p.version]) for p in current.parts]:
-            continue
-        if wanted == [fingerprint(part["origin"], [part["version"]]) for part in record["parts"]]:
+        is_up_to_date = current is not None and is_computed_from(tokens, current.parts)
+        if not is_up_to_date and is_computed_from(
+            tokens, (Part(**item) for item in record["parts"])
+        ):
             return True
     return False
 

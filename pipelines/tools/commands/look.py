@@ -193,7 +193,7 @@ def explore(
     order: Annotated[
         str | None,
         option(
-            "SQL expression by which samples are sorted, in ascending order (default: random "
+            "SQL expression by which samples are sorted, which may end with DESC (default: random "
             "order).",
             metavar="SQL",
         ),
@@ -214,7 +214,9 @@ def explore(
     """Filter, search and label samples on a local web page."""
     from nextscale.pipelines.tools.reports.explore.server import serve_dataset
 
-    serve_dataset(load(recipe, overrides), where or "", order or "", mark, unmarked, port, exact)
+    serve_dataset(
+        lambda: load(recipe, overrides), where or "", order or "", mark, unmarked, port, exact
+    )
 
 
 def search(

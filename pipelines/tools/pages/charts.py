@@ -20,6 +20,8 @@ WIDTH = 960.0
 HEIGHT = 150.0
 MAX_POINTS = 600  # Longer lines are subsampled to about this many points.
 NUM_BINS = 48  # A histogram of few values has fewer bins.
+_MAX_FONT_SIZE = 24  # page.html uses it on narrow screens.
+_DIGIT_WIDTH = 0.64  # This is a fraction of the font size.
 _MIN_BINS = 8
 _MIN_LOG_RATIO = 20  # An axis is logarithmic if its ends differ by at least this factor.
 _MIN_LOG_TICKS = 3
@@ -238,8 +240,13 @@ def value_axis(
     return Axis(start, stop, 1.0, logarithmic=start > 0 and stop / start >= _MIN_LOG_RATIO)
 
 
-def bar_chart(counted: Histogram, cuts: Sequence[float] = ()) -> BarChart:
-    """Lay out a bar for each non-empty bin, and a vertical line at each threshold in ``cuts``."""
+def bar_chart(
+    counted: Histogram, cuts: Sequence[float] = (), font_size: float = _MAX_FONT_SIZE
+) -> BarChart:
+    """Lay out a bar for each non-empty bin, and a vertical line at each threshold in ``cuts``.
+
+    Ticks are left out if their labels would touch at ``font_size``, in the units of `WIDTH`.
+    """
     axis = Axis(counted.edges[0], counted.edges[-1], WIDTH, counted.logarithmic)
     totals = [
         passed + failed for passed, failed in zip(counted.passed, counted.failed, strict=True)
@@ -275,7 +282,24 @@ def bar_chart(counted: Histogram, cuts: Sequence[float] = ()) -> BarChart:
     cut_lines = tuple((axis.place(cut), number(cut)) for cut in cuts)
     whole_counts = [count for count in _linear_ticks(0, highest, 3) if float(count).is_integer()]
     y_ticks = tuple((round(HEIGHT * (1 - n / highest), 2), number(n)) for n in whole_counts)
-    return BarChart(tuple(bars), cut_lines, tuple(axis.ticks()), y_ticks, "; ".join(notes))
+    ticks = _keep_apart(axis.ticks(), font_size)
+    return BarChart(tuple(bars), cut_lines, ticks, y_ticks, "; ".join(notes))
+
+
+def _keep_apart(
+    ticks: Sequence[tuple[float, str]], font_size: float
+) -> tuple[tuple[float, str], ...]:
+    """Return the ticks without those whose label would touch the previous one."""
+    kept = []
+    previous_end = -math.inf
+    for x, label in ticks:
+        width = _DIGIT_WIDTH * font_size * len(label)
+        # As in charts.html, a label at an end of the axis does not extend beyond it.
+        start = x - width * (0 if x < 0.03 * WIDTH else 1 if x > 0.97 * WIDTH else 0.5)
+        if start >= previous_end + font_size / 2:
+            kept.append((x, label))
+            previous_end = start + width
+    return tuple(kept)
 
 
 def line_chart(series: Iterable[tuple[str, Sequence[tuple[float, float]]]]) -> LineChart | None:

@@ -62,7 +62,7 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
                 if row.get("status") == "kept":  # A later phase may still reject the sample.
                     row["status"] = "selected"
                 if row.get("topic") and row.get("reason") == f"balance:{row['topic']}":
-                    row["reason"] += _describe_cap(record, row["topic"])
+                    row["reason"] += describe_cap(record, row["topic"])
                 if row.get("failed_rules"):
                     row["failed_rules"] = _describe_failed_rules(
                         storage, record, row["failed_rules"]
@@ -79,7 +79,7 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
         yield from _describe_training(storage, sample_id)
 
 
-def _describe_cap(decisions: TableRecord, topic: str) -> str:
+def describe_cap(decisions: TableRecord, topic: str) -> str:
     """Return a remark with the number of samples to which resampling has reduced a topic."""
     num_rows = decisions.metadata.get("topic_rows", {}).get(topic)
     if num_rows is None:

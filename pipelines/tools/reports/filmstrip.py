@@ -1,6 +1,6 @@
 """The filmstrip page: which frames of some clips were candidates, which are kept, and why."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -11,13 +11,16 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import PACK_LIMITS, REJECTIONS
 from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.sql.view_columns import split_level
+from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.infra.video.previews import middle_frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.optical_flow import Flow
+from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
@@ -61,20 +64,25 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
     """
     storage = recipe.storage
     dataset = recipe.dataset
-    tables = frames_of(storage, dataset)
-    if not tables:
+    record = _choose_frames(recipe)
+    if record is None:
         raise ConfigError(
             f"{storage.path('frames')} does not contain frames of {dataset}: run `nextscale curate`"
         )
 
-    # Prefer the frames at the recipe's resolution level, and otherwise the highest level.
-    at_level = [record for record in tables if record.table.endswith(f"-{recipe.level}")]
-    record = (at_level or tables)[-1]
     path = path or html.report_path(storage, dataset, "filmstrip")
     html.check_page(path)
 
     with catalog.connect(storage) as con:
-        strips = list(_make_strips(con, recipe, record))
+        clips: dict[str, Clip | None] = {
+            clip.sample_id: clip for clip in choose_clips(storage, record, MAX_CLIPS)
+        }
+        # The dropped clips map to None, because they have no row in the frames table.
+        clips |= dict.fromkeys(_choose_dropped_clips(con, dataset, record))
+        strips = list(_make_strips(con, recipe, record, clips))
+        errors = scan_files(storage, map(without_media, record.paths()))
+        query = f"SELECT count(*) FROM {errors} WHERE list_contains(?, error.type)"
+        [(num_not_packed,)] = con.execute(query, [list(PACK_LIMITS)]).fetchall()
     counts = class_counts(storage, record)
     page = html.render(
         TEMPLATES,
@@ -83,7 +91,8 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
         table=record.table,
         workspace=storage.path(),
         num_clips=record.num_rows,
-        num_failed=record.num_failed,
+        num_failed=record.num_failed - num_not_packed,
+        num_not_packed=num_not_packed,
         classes=counts,
         num_candidates=sum(count.candidates for count in counts),
         num_kept=sum(count.kept for count in counts),
@@ -92,21 +101,37 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
     return html.write_page(path, page)
 
 
-def _make_strips(
-    con: duckdb.DuckDBPyConnection, recipe: Recipe, record: TableRecord
-) -> Iterator[Strip]:
-    """Yield the filmstrips of example clips, then of some clips dropped before frame selection.
+def find_strip(con: duckdb.DuckDBPyConnection, recipe: Recipe, sample_id: str) -> Strip | None:
+    """Return the filmstrip of one clip, or None if its frames have not been selected."""
+    record = _choose_frames(recipe)
+    if record is None:
+        return None
+    paths = [without_media(path) for path in record.paths()]
+    matches = find_rows(recipe.storage, paths, {"sample_id": Ids(frozenset([sample_id]))})
+    if not matches:
+        return None
+    [(path, [row])] = matches.items()
+    clip = Clip(0.0, sample_id, paths.index(path), int(row))
+    [strip] = _make_strips(con, recipe, record, {sample_id: clip})
+    return strip
 
-    ``record`` is the frames table. It lists each clip's candidate frames, and which were kept.
-    """
+
+def _choose_frames(recipe: Recipe) -> TableRecord | None:
+    """Return the table of frames at the recipe's level, or else at the highest level."""
+    tables = frames_of(recipe.storage, recipe.dataset)
+    at_level = [record for record in tables if record.table.endswith(f"-{recipe.level}")]
+    return (at_level or tables)[-1] if tables else None
+
+
+def _make_strips(
+    con: duckdb.DuckDBPyConnection,
+    recipe: Recipe,
+    record: TableRecord,
+    clips: Mapping[str, Clip | None],
+) -> Iterator[Strip]:
+    """Yield the filmstrip of each clip, given its row in the table of frames ``record``, if any."""
     dataset = recipe.dataset
     flow_side = _flow_side(recipe.storage, record)
-    clips: dict[str, Clip | None] = {
-        clip.sample_id: clip for clip in choose_clips(recipe.storage, record, MAX_CLIPS)
-    }
-    # The dropped clips map to None, because they have no row in the frames table.
-    clips |= dict.fromkeys(_choose_dropped_clips(con, dataset, record))
-
     samples = _read_samples(con, recipe, list(clips))
     outcomes = _read_outcomes(con, dataset, list(clips))
     transition_captions = _read_transitions(con, dataset, list(clips))

@@ -51,6 +51,7 @@ from nextscale.pipelines.tools.reports.contact_sheets import PICK_ORDER, Choice,
 from nextscale.pipelines.tools.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.tools.reports.interleaved import show_documents
 from nextscale.pipelines.tools.reports.job_graph import stored_nodes
+from nextscale.pipelines.tools.reports.outdated_packs import describe_outdated
 from nextscale.pipelines.tools.reports.sections import RuleSection, Show, TokenSection
 from nextscale.pipelines.tools.reports.subtopics import subtopic_section
 from nextscale.pipelines.tools.reports.training_losses import training_sections
@@ -244,6 +245,10 @@ def _sections(
         "has_codes": recipe.has_images,
         "tokens": tokens,
         "packs": _pack_sections(storage, dataset),
+        "outdated_packs": {
+            record.table: describe_outdated(storage, dataset, record)
+            for record in funnel.packs_of(storage, dataset)
+        },
         "mixes": sections.mix_sections(storage, funnel.packs_of(storage, dataset)),
         "job": stored_nodes(recipe),
     }
@@ -370,7 +375,8 @@ def _contact_sheets(
     storage = subset.examples
     # With a random subset, the totals come from the funnel's `steps`. These count all "balance:..."
     # reasons as one, so `REASON` merges them here too.
-    column = "reason" if subset.is_exact else f"rtrim({REASON}, ':') AS reason"
+    reason_sql = "reason" if subset.is_exact else f"rtrim({REASON}, ':')"
+    column = f"if(status = 'kept', NULL, {reason_sql}) AS reason"  # A person may have kept it.
     lost = lost_sql(storage, outcome_tables(storage, dataset))
     by_decisions = (
         f"SELECT sample_id, {column} FROM decisions WHERE dataset = {literal(dataset)} "

@@ -1,4 +1,5 @@
 // Saves labels and overrides. Everything else on the page is a link or a form.
+// A tile only changes after the server has stored the change.
 "use strict";
 (() => {
 const grid = document.getElementById("grid");
@@ -6,99 +7,163 @@ const status = document.getElementById("status");
 const tiles = [...grid.querySelectorAll("figure")];
 const editor = document.getElementById("editor");
 const BUTTONS = { k: ".keep", d: ".drop", e: ".edit" };
-const ANSWERS = { y: true, n: false, u: null };
-// Requests are chained, so that the last answer for a sample is also saved last.
-let saving = Promise.resolve();
+const ANSWERS = { y: true, n: false };
+const STOPPED = "explore has stopped. Start it again, and open the new address that it prints";
+// Changes are chained, so that each one sees the result of the one before it.
+let queue = Promise.resolve();
 let numPending = 0;
+let numFailed = 0;
+let lastAnswer = null; // The tile of the last key if that was y or n, and its earlier label.
+const drafts = new Map(); // The captions that could not be saved, by tile.
 
-// Posts a change. An error message stays until the page is reloaded.
-async function send(path, body) {
-  try {
-    const response = await fetch(path, {
-      method: "POST",
-      headers: { "Content-Type": "application/json" },
-      body: JSON.stringify(body),
-    });
-    if (!response.ok) throw new Error((await response.json()).error);
-    numPending -= 1;
-    if (numPending === 0 && !status.className) status.textContent = "Saved.";
-  } catch (error) {
-    numPending -= 1;
-    status.className = "note";
-    status.textContent = `Not saved: ${error.message}. Load the page again.`;
-  }
+// Sends a request, and returns its JSON. A request with a body is a change.
+async function request(path, body) {
+  const headers = { "Content-Type": "application/json" };
+  const options = body === undefined ? {} : { method: "POST", headers, body: JSON.stringify(body) };
+  const response = await fetch(path, options).catch(() => null);
+  if (response === null || response.status === 403) throw new Error(STOPPED);
+  const values = await response.json().catch(() => ({ error: response.statusText }));
+  if (!response.ok) throw new Error(values.error);
+  return values;
 }
 
-// Shows an answer at once, and queues it for saving. The value null removes the label.
-function setLabel(chosen, value) {
-  for (const tile of chosen) tile.dataset.label = value;
+// Queues a change. An error stays visible until a change that the user makes after it is saved.
+function enqueue(change) {
+  if (numPending === 0) numFailed = 0;
+  numPending += 1;
+  if (!numFailed) showStatus("Saving…");
+  queue = queue.then(change).catch(showError).then(() => {
+    numPending -= 1;
+    if (numPending === 0 && !numFailed) showStatus("Saved.");
+  });
+}
+
+function showStatus(text, className = "") {
+  status.textContent = text;
+  status.className = className;
+}
+
+function showError(error) {
+  numFailed += 1;
+  showStatus(`Not saved: ${error.message}.`, "failed");
+}
+
+// The value null removes the label.
+async function saveLabel(chosen, value) {
   const answers = Object.fromEntries(chosen.map((tile) => [tile.dataset.id, value]));
-  save(`labels/${grid.dataset.name}`, answers);
+  await request(`labels/${grid.dataset.name}`, answers);
+  for (const tile of chosen) tile.dataset.label = value;
 }
 
-// Keeps or drops a sample. Repeating the decision removes the override, including its caption.
-function toggleOverride(tile, keep) {
-  const value = tile.dataset.keep === String(keep) ? null : keep;
+// The value null removes the override, including its caption.
+async function saveOverride(tile, value) {
+  await request("labels/override", { [tile.dataset.id]: value });
   tile.dataset.keep = value;
   if (value === null) showCaption(tile, "");
-  save("labels/override", { [tile.dataset.id]: value });
+}
+
+// Repeating a decision undoes it. A corrected caption stays, and keeps its sample.
+function toggleOverride(tile, keep) {
+  const undone = tile.dataset.corrected ? true : null;
+  return saveOverride(tile, tile.dataset.keep === String(keep) ? undone : keep);
 }
 
 function showCaption(tile, corrected) {
+  tile.dataset.corrected = corrected ? "1" : "";
   tile.querySelector(".caption").textContent = corrected || tile.dataset.caption;
 }
 
 async function editCaption(tile) {
-  await saving;
-  const response = await fetch(`captions/${tile.dataset.id}`);
+  await queue;
   const field = editor.querySelector("textarea");
-  field.value = (await response.json()).caption;
+  field.value = drafts.get(tile) ?? (await request(`captions/${tile.dataset.id}`)).caption;
   document.getElementById("edited").replaceChildren(tile.querySelector(".frame").cloneNode(true));
+  editor.querySelector("[value=remove]").hidden = !tile.dataset.corrected;
   editor.onsubmit = (event) => {
-    if (event.submitter.value !== "save") return;
-    tile.dataset.keep = true;
-    showCaption(tile, field.value);
-    save(`captions/${tile.dataset.id}`, field.value);
+    const caption = field.value;
+    if (event.submitter.value === "remove") enqueue(() => saveOverride(tile, null));
+    if (event.submitter.value === "save") enqueue(() => saveCaption(tile, caption));
   };
   editor.showModal();
 }
 
-function save(path, body) {
-  numPending += 1;
-  if (!status.className) status.textContent = "Saving…";
-  saving = saving.then(() => send(path, body));
+async function saveCaption(tile, caption) {
+  drafts.set(tile, caption);
+  await request(`captions/${tile.dataset.id}`, caption);
+  drafts.delete(tile);
+  tile.dataset.keep = true;
+  showCaption(tile, caption);
+}
+
+function isVisible(tile) {
+  const { top, bottom } = tile.getBoundingClientRect();
+  return bottom > 0 && top < window.innerHeight;
+}
+
+// Handles y, n and u. After y or n the focus has moved on, so u takes back that answer.
+function label(tile, key) {
+  const undone = lastAnswer;
+  if (key === "u" && undone) {
+    undone.tile.focus();
+    enqueue(() => saveLabel([undone.tile], undone.before));
+  } else if (key === "u") {
+    enqueue(() => saveLabel([tile], null));
+  } else {
+    const answer = { tile };
+    enqueue(() => {
+      answer.before = JSON.parse(tile.dataset.label);
+      return saveLabel([tile], ANSWERS[key]);
+    });
+    return answer;
+  }
+  return null;
 }
 
 grid.addEventListener("click", (event) => {
+  lastAnswer = null;
   if (!event.target.matches("button")) return;
   const tile = event.target.closest("figure");
   tile.focus();
-  if (event.target.matches(".edit")) editCaption(tile);
-  else toggleOverride(tile, event.target.matches(".keep"));
+  if (event.target.matches(".edit")) editCaption(tile).catch(showError);
+  else enqueue(() => toggleOverride(tile, event.target.matches(".keep")));
+});
+// The browser's Back button returns to this tile.
+grid.addEventListener("focusin", (event) => {
+  history.replaceState(event.target.closest("figure").id, "");
 });
 document.addEventListener("keydown", (event) => {
   if (event.target.closest("form") || event.ctrlKey || event.metaKey || event.altKey) return;
   if (!tiles.length || editor.open) return;
-  const current = Math.max(0, tiles.indexOf(document.activeElement));
   const columns = tiles.filter((tile) => tile.offsetTop === tiles[0].offsetTop).length;
   const steps = { ArrowRight: 1, ArrowLeft: -1, ArrowDown: columns, ArrowUp: -columns, y: 1, n: 1 };
-  if (event.key in ANSWERS) setLabel([tiles[current]], ANSWERS[event.key]);
-  if (event.key === "r") setLabel(tiles.filter((tile) => tile.dataset.label === "null"), false);
-  if (event.key in BUTTONS) {
-    event.preventDefault();
-    tiles[current].querySelector(BUTTONS[event.key])?.click();
+  if (!(event.key in steps || event.key in BUTTONS || "ur".includes(event.key))) return;
+  event.preventDefault();
+
+  // No key changes a sample that the user cannot see. It only selects one.
+  const tile = document.activeElement.closest("#grid figure");
+  if (tile === null || !isVisible(tile)) {
+    lastAnswer = null;
+    (tiles.find(isVisible) ?? tiles[0]).focus();
+    return;
   }
-  if (event.key in steps) {
-    event.preventDefault();
-    tiles[current + steps[event.key]]?.focus();
+  lastAnswer = "ynu".includes(event.key) ? label(tile, event.key) : null;
+  if (event.key === "r") {
+    enqueue(() => saveLabel(tiles.filter((other) => other.dataset.label === "null"), false));
   }
+  if (event.key in BUTTONS) tile.querySelector(BUTTONS[event.key])?.click();
+  if (event.key in steps) tiles[tiles.indexOf(tile) + steps[event.key]]?.focus();
 });
 window.addEventListener("beforeunload", (event) => {
-  if (numPending > 0) event.preventDefault();
+  if (numPending > 0 || drafts.size > 0) event.preventDefault();
 });
-document.getElementById("copy")?.addEventListener("click", async () => {
-  await navigator.clipboard.writeText(document.getElementById("rule").textContent);
-  status.textContent = "Copied.";
-});
-tiles[0]?.focus({ preventScroll: true });
+for (const button of document.querySelectorAll(".copy")) {
+  button.addEventListener("click", async () => {
+    await navigator.clipboard.writeText(button.nextElementSibling.textContent);
+    showStatus("Copied.");
+  });
+}
+
+const returnsTo = history.state ?? location.hash.slice(1);
+if (returnsTo) tiles.find((tile) => tile.id === returnsTo)?.focus();
+else tiles[0]?.focus({ preventScroll: true });
 })();

@@ -7,7 +7,8 @@ other users of the machine nor other pages in the browser can use it.
 import hmac
 import secrets
 import threading
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import fields
 from typing import Any
 
@@ -35,14 +36,48 @@ _MAX_REQUEST_BYTES = 1 << 20
 _ERRORS = (NextscaleError, duckdb.Error)
 
 
-def create_app(explorer: Explorer, token: str) -> flask.Flask:
+class Snapshots:
+    """Gives one request at a time an `Explorer` of the dataset's latest complete tables.
+
+    Args:
+        load: Reads the recipe, whose sources may change together with the tables.
+    """
+
+    def __init__(self, load: Callable[[], Recipe]) -> None:
+        self.explorer = Explorer(load())
+        self._load = load
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def latest(self) -> Iterator[Explorer]:
+        with self._lock:
+            # While a run or an editor is at work, the tables may not fit together or to the recipe.
+            with suppress(*_ERRORS):
+                if self.explorer.is_outdated():
+                    outdated, self.explorer = self.explorer, Explorer(self._load())
+                    outdated.close()
+            yield self.explorer
+
+    def close(self) -> None:
+        self.explorer.close()
+
+
+def _read_selection() -> GridQuery:
+    """Return the selection in the parameters of the current request."""
+    parameters = {
+        field.name: flask.request.args.get(field.name, field.default, type(field.default))
+        for field in fields(GridQuery)
+    }
+    return GridQuery(**parameters)  # type: ignore[arg-type]
+
+
+def create_app(snapshots: Snapshots, token: str) -> flask.Flask:
     """Return the Flask application, which only answers URLs under the secret ``/<token>/``."""
     app = flask.Flask(__name__, static_folder=None)
     app.config.update(TRUSTED_HOSTS=[HOST, "localhost"], MAX_CONTENT_LENGTH=_MAX_REQUEST_BYTES)
-    lock = threading.Lock()  # The explorer is not thread-safe.
 
     def page(name: str, **values: Any) -> str:
-        dataset = explorer.recipe.dataset
+        dataset = snapshots.explorer.recipe.dataset
         return html.render(TEMPLATES, name, "explore.js", connects=True, dataset=dataset, **values)
 
     @app.before_request
@@ -59,12 +94,8 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
     @app.get("/<_>/")
     def grid(_: str) -> tuple[str, int]:
         """Render the grid of samples that the URL parameters select."""
-        parameters = {
-            field.name: flask.request.args.get(field.name, field.default, type(field.default))
-            for field in fields(GridQuery)
-        }
-        selection = GridQuery(**parameters)  # type: ignore[arg-type]
-        with lock:
+        selection = _read_selection()
+        with snapshots.latest() as explorer:
             try:
                 values = explorer.grid(selection) | {"error": None}
                 status = 200
@@ -76,14 +107,22 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
     @app.get("/<_>/sample")
     def sample(_: str) -> tuple[str, int]:
         """Render one sample with its rows in all tables."""
-        with lock:
+        with snapshots.latest() as explorer:
             try:
                 values = explorer.history(flask.request.args["id"])
                 status = 200
             except _ERRORS as error:
-                values = {"lines": [str(error)], "images": [], "videos": []}
+                values = {
+                    "lines": [str(error)],
+                    "verdict": [],
+                    "images": [],
+                    "videos": [],
+                    "strip": None,
+                }
                 status = 404
-        return page("explore_sample.html", **values), status
+        selection = _read_selection()
+        back = f"{selection.link(page=selection.page)}#{flask.request.args['id']}"
+        return page("explore_sample.html", back=back, **values), status
 
     @app.post("/<_>/labels/<name>")
     def labels(_: str, name: str) -> tuple[dict[str, str], int]:
@@ -98,7 +137,7 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
 
     @app.get("/<_>/captions/<sample_id>")
     def read_caption(_: str, sample_id: str) -> dict[str, str]:
-        with lock:
+        with snapshots.latest() as explorer:
             return {"caption": explorer.read_caption(sample_id)}
 
     @app.post("/<_>/captions/<sample_id>")
@@ -112,7 +151,7 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
     def save(
         name: str, values: dict[str, bool | None], caption: str | None = None
     ) -> tuple[dict[str, str], int]:
-        with lock:
+        with snapshots.latest() as explorer:
             try:
                 explorer.save(name, values, caption)
             except _ERRORS as error:
@@ -122,19 +161,19 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
     return app
 
 
-def create_server(explorer: Explorer, port: int = 0) -> tuple[BaseWSGIServer, str]:
+def create_server(snapshots: Snapshots, port: int = 0) -> tuple[BaseWSGIServer, str]:
     """Return a server that is not serving yet, and its URL with a new secret token.
 
     Raises:
         ConfigError: If the port is unavailable. Port 0 selects any free port.
     """
     token = secrets.token_urlsafe(24)
-    server = listen(create_app(explorer, token), HOST, port)
+    server = listen(create_app(snapshots, token), HOST, port)
     return server, f"http://{HOST}:{server.port}/{token}/"
 
 
 def serve_dataset(
-    recipe: Recipe,
+    load: Callable[[], Recipe],
     where: str = "",
     order: str = "",
     label: str = "bad",
@@ -145,7 +184,7 @@ def serve_dataset(
     """Print the URL of the explore page, and serve it until Ctrl-C.
 
     Args:
-        recipe: The recipe of a curated dataset.
+        load: Reads the recipe of a curated dataset.
         where: An SQL condition for the samples that the page shows at first.
         order: An SQL expression to sort by. The default order is random.
         label: The name of the label that the keyboard sets.
@@ -163,9 +202,9 @@ def serve_dataset(
         unlabelled="1" if unlabelled else "",
         exact="1" if exact else "",
     )
-    with closing(Explorer(recipe)) as explorer:
-        explorer.grid(query)  # Report invalid options before the server starts.
-        server, address = create_server(explorer, port)
+    with closing(Snapshots(load)) as snapshots:
+        snapshots.explorer.grid(query)  # Report invalid options before the server starts.
+        server, address = create_server(snapshots, port)
         print(f"open {address}{query.link().removeprefix('./')}\nCtrl-C stops it", flush=True)
         with suppress(KeyboardInterrupt):
             server.serve_forever()

@@ -18,13 +18,14 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import OVERRIDE
+from nextscale.infra.schema import OVERRIDE, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.tables import forgotten, leases
 from nextscale.operators.embeddings.learned import NAME
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
+from nextscale.pipelines.decisions.values import columns_of as names_in
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -33,6 +34,7 @@ from nextscale.pipelines.stages.index_sources.override_file import Override, che
 from nextscale.pipelines.stages.index_sources.overrides import (
     load_override_labels,
 )
+from nextscale.pipelines.summary.counts import outcome_tables, version_of
 from nextscale.pipelines.summary.subset import Subset, open_subset
 from nextscale.pipelines.tools.pages.charts import BarChart, Histogram, bar_chart, histogram
 from nextscale.pipelines.tools.reports.contact_sheets import (
@@ -46,13 +48,17 @@ from nextscale.pipelines.tools.reports.contact_sheets import (
 )
 from nextscale.pipelines.tools.reports.explain import explain
 from nextscale.pipelines.tools.reports.explore.review import closest_rule_sql, original_sql
+from nextscale.pipelines.tools.reports.explore.verdict import describe_verdict
+from nextscale.pipelines.tools.reports.filmstrip import find_strip
 from nextscale.pipelines.tools.reports.search.samples import columns_of, condition_sql, samples_sql
 from nextscale.pipelines.tools.reports.search.search import Searcher
 
 PAGE_SAMPLES = 48
 MAX_PAGE = 200
 _MAX_CHARTS = 12
-_FACET_COLUMNS = ("reason", "topic")
+_FACET_COLUMNS = ("status", "reason", "topic")
+_FONT_SIZE = 38  # The charts of explore.html have this size, because they are scaled down.
+_DIRECTION = re.compile(r"(?is)(.*?)(?:\s+(ASC|DESC))?\s*")
 _MAX_FACET_VALUES = 20
 _MAX_CHART_ROWS = 200_000
 _MIN_FOR_ESTIMATE = 10  # With fewer matches in the subset, no total is estimated.
@@ -65,7 +71,7 @@ class GridQuery:
     where: str = ""  # An SQL condition that the samples must meet.
     text: str = ""  # A text query for the embedding search.
     like: str = ""  # The id of a sample, to search for similar samples.
-    order: str = ""  # An SQL expression to sort by, ascending. The default order is random.
+    order: str = ""  # An SQL expression to sort by, which may end with DESC. The default is random.
     label: str = "bad"  # The name of the label that the keyboard sets.
     unlabelled: str = ""  # A flag that hides the samples that already have this label.
     doubtful: str = ""  # A flag that sorts by the distance from the rules' thresholds.
@@ -76,8 +82,8 @@ class GridQuery:
     def link(self, **changes: Any) -> str:
         """Return the relative URL of this query with some fields changed, by default on page 0."""
         changes.setdefault("page", 0)
-        values = vars(replace(self, **changes))
-        return "./?" + urlencode({name: value for name, value in values.items() if value})
+        fields = vars(replace(self, **changes))
+        return "./?" + urlencode({name: value for name, value in fields.items() if value})
 
     def narrowed(self, condition: str) -> str:
         """Return the URL of this query with an SQL ``condition`` added to its filter by AND."""
@@ -134,6 +140,7 @@ class Explorer:
 
     def __init__(self, recipe: Recipe) -> None:
         self.recipe = recipe
+        self._version = self._read_version()
         self._decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
         self._resources = ExitStack()
 
@@ -147,6 +154,15 @@ class Explorer:
         rows = self._default.subset.restrict(self._decided, with_examples=True)
         self._rule_columns = rows.columns(self._con)
         self._original_sql = original_sql(self._decided)
+
+    def _read_version(self) -> str:
+        """Return a digest that changes with the dataset's tables, also if only a score does."""
+        tables = outcome_tables(self.recipe.storage, self.recipe.dataset)
+        return digest(version_of(tables), *(record.fingerprint for record in tables))
+
+    def is_outdated(self) -> bool:
+        """Return whether a run has changed the dataset since the snapshot."""
+        return self._read_version() != self._version
 
     def _open_database(self, *, exact: bool) -> _Database:
         """Copy samples into a temporary database, which stays open as long as the explorer.
@@ -205,7 +221,13 @@ class Explorer:
         if selection.copies:
             rows += f" AND {self._original_sql} IS NOT NULL"
 
+        num_unsearched = 0
         if selection.text or selection.like:
+            matching = con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
+            searched = self._searcher.select_searchable(matching["sample_id"].combine_chunks())
+            num_unsearched = len(matching) - len(searched)
+            con.register("searched", searched)
+            rows += " AND sample_id IN (FROM searched)"
             chosen = self._page_by_similarity(rows, selection)
         elif selection.doubtful:
             chosen = self._page_by_doubt(rows, selection)
@@ -226,12 +248,13 @@ class Explorer:
         return {
             "tiles": tiles,
             "total": total,
+            "num_unsearched": num_unsearched,
             "subset": None if subset.is_exact else str(subset),
             "estimate": estimate,
             "has_more": total > (selection.page + 1) * PAGE_SAMPLES,
             "filters": self._filters(f"{rows} AND {is_random}", selection),
             "facets": self._facets(f"{rows} AND {is_random}", selection),
-            "rule": self._rejection_rule(selection.where),
+            "rules": self._as_rules(selection.where),
         }
 
     def _make_tiles(
@@ -282,11 +305,11 @@ class Explorer:
         names = self._score_names
         columns = ", ".join(["sample_id", "reason", *map(quote, names)])
         query = f"SELECT {columns} FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
-        rules = {rule.name: rule.expression for rule in self.recipe.decide.rules}
+        rules = {rule.name: rule.expression for rule in self._decided.config.rules}
         asked = re.findall(r"\w+", f"{selection.where} {selection.order}")[::-1]
         descriptions = {}
-        for sample_id, reason, *values in self._con.execute(query, [ids]).fetchall():
-            known = {n: value for n, value in zip(names, values, strict=True) if value is not None}
+        for sample_id, reason, *scores in self._con.execute(query, [ids]).fetchall():
+            known = {n: value for n, value in zip(names, scores, strict=True) if value is not None}
             others = " ".join([rules.get(reason, ""), "aesthetic", *rules.values()])
             words = [*asked, *re.findall(r"\w+", others)]
             name = next((word for word in words if word in known), None)
@@ -344,11 +367,15 @@ class Explorer:
 
     def _page_by_order(self, rows: str, selection: GridQuery) -> list[Choice]:
         """Return one page of the query ``rows``, sorted by the user's expression or at random."""
-        if selection.order:
-            check_expression(selection.order, self.columns, "order")
-        value = value_sql(selection.order) if selection.order else "NULL"
+        match = _DIRECTION.fullmatch(selection.order)
+        assert match is not None  # The pattern matches any text.
+        expression, direction = match.groups(default="")
+        if expression:
+            check_expression(expression, self.columns, "order")
+        value = value_sql(expression) if expression else "NULL"
         result = self._con.execute(
-            f"SELECT sample_id, {value} AS _value FROM ({rows}) ORDER BY _value, {PICK_ORDER} "
+            f"SELECT sample_id, {value} AS _value FROM ({rows}) "
+            f"ORDER BY _value {direction}, {PICK_ORDER} "
             f"LIMIT {PAGE_SAMPLES} OFFSET {selection.page * PAGE_SAMPLES}"
         )
         return [Choice(id_, _format_sort_value(value)) for id_, value in result.fetchall()]
@@ -359,7 +386,7 @@ class Explorer:
         Columns that the user's query or the recipe's rules mention come first.
         """
         names = self._score_names
-        rules = " ".join(rule.expression for rule in self.recipe.decide.rules)
+        rules = " ".join(rule.expression for rule in self._decided.config.rules)
         words = re.findall(r"\w+", f"{selection.where} {selection.order} {selection.label} {rules}")
         names.sort(key=lambda name: words.index(name) if name in words else len(words))
 
@@ -376,11 +403,11 @@ class Explorer:
                 links = [
                     selection.narrowed(condition) for condition in _bin_conditions(name, counted)
                 ]
-                filters.append(Filter(name, bar_chart(counted), links))
+                filters.append(Filter(name, bar_chart(counted, font_size=_FONT_SIZE), links))
         return filters
 
     def _facets(self, rows: str, selection: GridQuery) -> dict[str, list[Facet]]:
-        """Return the most frequent rejection reasons and topics in the query ``rows``."""
+        """Return the most frequent statuses, reasons and topics in the query ``rows``."""
         facets = {}
         for name in _FACET_COLUMNS:
             if name not in self.columns.names:
@@ -395,23 +422,28 @@ class Explorer:
             ]
         return facets
 
-    def _rejection_rule(self, where: str) -> str:
-        """Return a YAML rule that rejects the samples meeting ``where``, to paste into a recipe.
+    def _as_rules(self, where: str) -> dict[str, str]:
+        """Return YAML rules that "keep" only the samples meeting ``where``, or that "reject" them.
 
-        Returns "" if the condition is empty, or uses columns that rules cannot read.
+        There are none if the condition is empty, or uses columns that rules cannot read.
         """
         try:
             if condition_sql(where, self._rule_columns) == "true":
-                return ""
+                return {}
         except ConfigError:
-            return ""
+            return {}
 
         comment_end = "\n" if "--" in where else ""
-        rule = {"name": "selection", "keep": f"({where}{comment_end}) IS NOT TRUE"}
-        return "- " + json.dumps(rule, ensure_ascii=False)
+        conditions = {"keep": where, "reject": f"({where}{comment_end}) IS NOT TRUE"}
+        column = min(names_in(where), default="filter")
+        rules = {}
+        for action, condition in conditions.items():
+            rule = {"name": f"{column}_{digest(condition)[:4]}", "keep": condition}
+            rules[action] = "- " + json.dumps(rule, ensure_ascii=False)
+        return rules
 
     def history(self, sample_id: str) -> dict[str, Any]:
-        """Return the variables of a sample's page: the output of `explain`, and its media."""
+        """Return the variables of a sample's page: its verdict, its media, and `explain`."""
         recipe = self.recipe
         lines = list(explain(recipe.storage, sample_id, recipe.dataset))
 
@@ -425,7 +457,22 @@ class Explorer:
                 images += large_images(row)
             elif recipe.modality.example == "clip":
                 videos += large_videos(row)
-        return {"lines": lines, "images": images, "videos": videos}
+        has_frames = recipe.modality.example == "clip"
+        return {
+            "lines": lines,
+            "verdict": self._describe_verdict(sample_id),
+            "images": images,
+            "videos": videos,
+            "strip": find_strip(self._largest_con, recipe, sample_id) if has_frames else None,
+        }
+
+    def _describe_verdict(self, sample_id: str) -> list[tuple[str, str]]:
+        rows = self._largest_con.sql(
+            "FROM explored JOIN (SELECT sample_id, failed_message, not_packed FROM results "
+            "WHERE dataset = $dataset AND sample_id = $id) USING (sample_id)",
+            params={"dataset": self.recipe.dataset, "id": sample_id},
+        ).to_arrow_table()
+        return [pair for row in rows.to_pylist() for pair in describe_verdict(self._decided, row)]
 
     def read_caption(self, sample_id: str) -> str:
         """Return a sample's whole caption for editing. Previews only have its start."""
@@ -456,7 +503,7 @@ class Explorer:
             known -= forgotten.find(storage, known)
             unknown = values.keys() - known
             if unknown:
-                raise ConfigError(f"the dataset has no sample {min(unknown)}: start the page again")
+                raise ConfigError(f"the dataset has no sample {min(unknown)}: reload the page")
             save_labels(storage, self.recipe.dataset, name, values, caption)
 
 

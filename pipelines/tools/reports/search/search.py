@@ -147,7 +147,19 @@ class Searcher:
             if len(vectors):
                 mean: Matrix = vectors.mean(axis=0)
                 return mean / np.linalg.norm(mean)
-        raise ConfigError(f"sample {sample_id} has no embedding: choose another one")
+        raise ConfigError(
+            f"sample {sample_id} has no embedding, because it has failed or an early rule has "
+            "rejected it: choose another one"
+        )
+
+    def select_searchable(self, sample_ids: pa.Array) -> pa.Table:
+        """Return the column ``sample_id`` with those of some samples that have an embedding."""
+        tables = [MATCHES.empty_table().select(["sample_id"])]
+        for path in part_paths(self._tables):
+            rows = self._storage.read_table(path, ["sample_id", "error"])
+            is_wanted = pc.and_(rows["error"].is_null(), pc.is_in(rows["sample_id"], sample_ids))
+            tables.append(rows.select(["sample_id"]).filter(is_wanted))
+        return pa.concat_tables(tables)
 
     def nearest(
         self, query: Matrix, count: int, allowed: pa.Array | None = None, exact: bool = False

@@ -5,8 +5,10 @@ import threading
 import urllib.error
 import urllib.request
 from contextlib import contextmanager
+from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 import pytest
 import yaml
@@ -16,8 +18,7 @@ import nextscale
 from nextscale.infra.schema import sample_id
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.tools.reports.explore.server import create_server
-from nextscale.pipelines.tools.reports.explore.views import Explorer
+from nextscale.pipelines.tools.reports.explore.server import Snapshots, create_server
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.clips import write_clip
 from tests.pipelines.modality_files import add_image, write_recipe
@@ -46,16 +47,17 @@ def address(recipe):
 
 
 @contextmanager
-def serve(recipe):
-    explorer = Explorer(recipe)
-    server, address = create_server(explorer)
+def serve(recipe, port=0):
+    snapshots = Snapshots(lambda: recipe)
+    server, address = create_server(snapshots, port)
     assert server.socket.getsockname()[0] == "127.0.0.1"
     threading.Thread(target=server.serve_forever).start()
     try:
         yield address
     finally:
         server.shutdown()
-        explorer.close()
+        server.server_close()
+        snapshots.close()
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +111,7 @@ def test_conditions_and_histograms_filter_the_grid(page, address, recipe):
     assert (total(page), page.locator("figure img").count()) == (69, 48)
     show(page, "status = 'rejected' OR width > 500")
     total_before = total(page)
-    assert page.locator("#rule").count() == 0  # A rule cannot use the status.
+    assert page.locator("#rules").count() == 0  # A rule cannot use the status.
 
     # A click on a histogram bar shows as many samples as the bar's title counts.
     bar = page.locator("svg[aria-label=width] a").first
@@ -131,14 +133,29 @@ def test_conditions_and_histograms_filter_the_grid(page, address, recipe):
             tile.locator(".score").inner_text() == f"width {widths[tile.get_attribute('data-id')]}"
         )
 
-    # The copied rule rejects exactly the shown samples.
-    show(page, "width > 500")
-    page.click("#copy")
-    expect(page.locator("#status")).to_have_text("Copied.")
-    [rule] = yaml.safe_load(page.evaluate("navigator.clipboard.readText()"))
-    assert query(recipe, f"SELECT count(*) FROM scores WHERE NOT ({rule['keep']})") == [
-        (total(page),)
-    ]
+    # The copied rules keep or reject exactly the shown samples, and each has its own name.
+    names = set()
+    for where in ("width > 500", "width > 600"):
+        show(page, where)
+        for action, negation in (("keep only", ""), ("reject", "NOT")):
+            page.get_by_text(f"Copy to {action}").click()
+            expect(page.locator("#status")).to_have_text("Copied.")
+            [rule] = yaml.safe_load(page.evaluate("navigator.clipboard.readText()"))
+            sql = f"SELECT count(*) FROM scores WHERE {negation} ({rule['keep']})"
+            assert query(recipe, sql) == [(total(page),)]
+            names.add(rule["name"])
+    assert len(names) == 4
+
+    page.goto(f"{address}?order=width+desc")
+    assert widths[page.locator("figure").first.get_attribute("data-id")] == max(widths.values())
+    page.click("#facet-status >> text=rejected")
+    assert [(total(page),)] == query(recipe, "SELECT count(*) FROM results WHERE reason = 'red'")
+    for chart in page.locator("aside svg").all():
+        boxes = [
+            label.bounding_box() for label in chart.locator(".axis").last.locator("text").all()
+        ]
+        spans = [(box["x"], box["x"] + box["width"]) for box in boxes if box]
+        assert all(end < start for (_, end), (start, _) in pairwise(spans))
 
 
 @pytest.mark.integration
@@ -269,6 +286,107 @@ def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
     assert {text for texts in packed_texts("d-64") for text in texts} == expected
 
 
+@pytest.fixture
+def dataset(tmp_path, monkeypatch):
+    """Four packed images, of which a rule rejects a.png before it is read."""
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    for name in "abcd":
+        add_image(name, None)
+    decide = {"rules": [{"name": "first", "keep": "key <> 'a.png'"}]}
+    dataset = nextscale.open(write_recipe("image", decide=decide, documents={"level": 64}))
+    dataset.pack()
+    return dataset
+
+
+def tile_of(page, name):
+    return page.locator(f"figure[data-id='{sample_id('s', f'{name}.png')}']")
+
+
+@pytest.mark.integration
+def test_a_decision_that_is_not_saved_does_not_look_saved(page, recipe):
+    with serve(recipe) as address:
+        page.goto(address)
+    tile = page.locator("figure").last
+    tile.get_by_text("drop").click()
+    expect(page.locator("#status")).to_contain_text("Not saved: explore has stopped")
+    expect(page.locator("#status")).to_be_in_viewport()
+    assert tile.get_attribute("data-keep") == "null"
+
+    with serve(recipe, urlsplit(address).port):  # It has another token.
+        with page.expect_response("**/labels/override"):
+            tile.get_by_text("drop").click()
+        expect(page.locator("#status")).to_contain_text("open the new address")
+    assert tile.get_attribute("data-keep") == "null"
+
+
+@pytest.mark.integration
+def test_keys_only_change_the_sample_that_the_user_sees(page, address):
+    page.goto(f"{address}?label=seen")
+    tile = page.locator("figure").nth(40)
+    for go_back in (page.go_back, lambda: page.click("#back")):
+        tile.locator("a.history").click()
+        expect(page.locator("#verdict")).to_be_visible()
+        go_back()
+        expect(tile).to_be_focused()
+        page.keyboard.press("y")
+        expect(tile).to_have_attribute("data-label", "true")
+        page.keyboard.press("u")
+        expect(tile).to_have_attribute("data-label", "null")
+
+    page.evaluate("window.scrollTo(0, 0)")
+    page.keyboard.press("d")
+    expect(page.locator("figure").first).to_be_focused()
+    assert page.locator("figure:not([data-keep=null][data-label=null])").count() == 0
+
+
+@pytest.mark.integration
+def test_the_pages_follow_the_decisions_of_a_person(page, dataset):
+    with serve(dataset.recipe) as address:
+        page.goto(address)
+        tile_of(page, "a").locator("a.history").click()
+        expect(page.locator("#verdict")).to_contain_text("key <> 'a.png'")
+        expect(page.locator("#verdict tr").last).to_have_text("keya.png")
+        page.click("#back")
+
+        tile_of(page, "c").press("e")
+        page.fill("textarea", "A corrected caption.")
+        page.get_by_text("Save and keep").click()
+        for name, key in ("ck", "cd", "cd", "ak", "bd"):
+            tile_of(page, name).press(key)
+        expect(tile_of(page, "b")).to_have_attribute("data-keep", "false")
+
+        dataset.curate()
+        page.reload()
+        expect(tile_of(page, "a")).to_contain_text("kept: override")
+        expect(tile_of(page, "b")).to_contain_text("rejected: override")
+        expect(tile_of(page, "c")).to_contain_text("A corrected caption.")
+
+    page.goto(Path(write_report(dataset.recipe)).as_uri())
+    sheets = page.locator("#samples ~ details.card")
+    assert sheets.locator("h3").all_inner_texts() == ["kept", "rejected: override"]
+    assert sheets.nth(1).locator(".key").all_text_contents() == ["b.png"]
+    expect(page.locator(".outdated")).to_contain_text("1 sample that the dataset no longer keeps")
+
+    nextscale.run(replace(dataset.recipe, pack=replace(dataset.recipe.pack, outdated="remove")))
+    assert "is outdated" not in Path(write_report(dataset.recipe)).read_text()
+
+
+@pytest.mark.integration
+def test_a_search_counts_what_it_has_searched_and_has_a_way_back(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    add_shapes(range(6))
+    recipe = curate_scenes(decide={"rules": [{"name": "first", "keep": "key <> '000.png'"}]})
+    with serve(recipe) as address:
+        page.goto(address)
+        page.locator("figure", has_text="000.png").locator("a.similar").click()
+        expect(page.locator("#error")).to_contain_text("an early rule has rejected it")
+        show(page, "width > 0 OR key = '000.png'")
+        page.locator("figure", has_text="001.png").locator("a.similar").click()
+        expect(page.locator("main")).to_contain_text("1 more without an embedding")
+        assert total(page) == page.locator("figure").count() == 5
+
+
 def count_playing_videos(page):
     """Wait until each video has played by itself. Browsers only start the visible ones."""
     videos = page.locator("video").all()
@@ -312,6 +430,7 @@ def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
             page.get_by_text(key).click()
             expect(page.locator("main")).to_contain_text("decisions/clips")
             assert count_playing_videos(page) == num_videos
+            assert page.locator(".cell.kept .evidence").first.inner_text().startswith("first:")
 
 
 def status_of(url, **options):
