@@ -121,10 +121,19 @@ def discard_failed_part(job: Job, number: int) -> None:
         job.storage.remove(folder)
 
 
-def have_nearly_all_failed(phase: PhaseSpec, rows: pa.Table) -> bool:
-    """Return whether nearly all of some computed rows have an error or lack watched values."""
+def list_expected_columns(job: Job) -> list[list[str]]:
+    """Return the columns of each watched operator that has usually given values."""
+    return [
+        columns
+        for columns in _list_watched_columns(job.phase).values()
+        if _measure_usual_rate(job.storage, job.phase.table, columns) >= 1 - NEARLY_ALL
+    ]
+
+
+def have_nearly_all_failed(rows: pa.Table, expected: Sequence[Sequence[str]]) -> bool:
+    """Return whether nearly all rows have an error, or no value in some ``expected`` columns."""
     readable = rows.filter(rows["error"].is_null())
-    counts = (_count_values(readable, names) for names in _list_watched_columns(phase).values())
+    counts = (_count_values(readable, columns) for columns in expected)
     return len(rows) - min(counts, default=len(readable)) > NEARLY_ALL * len(rows)
 
 

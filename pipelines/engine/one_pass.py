@@ -16,6 +16,7 @@ are loaded once. Each of these phases then finds its units, as after an interrup
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import TypeVar
 
 import pyarrow as pa
@@ -24,7 +25,7 @@ import pyarrow.compute as pc
 from nextscale.infra.store.part_files import SUFFIX, encode
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
-from nextscale.pipelines.engine.failed_rows import have_nearly_all_failed
+from nextscale.pipelines.engine.failed_rows import have_nearly_all_failed, list_expected_columns
 from nextscale.pipelines.engine.job import Job, make_job, reusable_record
 from nextscale.pipelines.engine.phase_spec import Follower, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
@@ -122,6 +123,10 @@ class FollowerWorker:
         self.schema = job.precomputed_schema
         self._stored: tuple[int, pa.Table] | None = None  # The latest part's number and digests.
 
+    @cached_property
+    def _expected_columns(self) -> list[list[str]]:
+        return list_expected_columns(self.job)
+
     def select_rows(
         self, part: int, loaded: pa.Table, decoded: pa.Table, scored: pa.Table
     ) -> pa.Table:
@@ -156,6 +161,6 @@ class FollowerWorker:
             return
         rows = pa.concat_tables(tables)
         # If a run stops for these failures, they must not wait for a later run to store them.
-        if not have_nearly_all_failed(self.job.phase, rows):
+        if not have_nearly_all_failed(rows, self._expected_columns):
             folder = self.job.precomputed_folder(part_fingerprint)
             self.job.storage.write(f"{folder}/{start:09d}{SUFFIX}", encode(rows))

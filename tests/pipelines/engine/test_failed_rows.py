@@ -19,6 +19,8 @@ import pyarrow as pa
 def look_up(batch, name, period):
     is_down = os.path.exists("down")
     keys = batch["key"].to_pylist()
+    with open("calls", "a") as calls:
+        print(*keys, file=calls)
     values = [None if is_down or int(key[-2:]) % period else 1.0 for key in keys]
     return batch.append_column(name, pa.array(values, pa.float32()))
 
@@ -78,6 +80,13 @@ def test_the_nulls_of_a_few_rows_or_of_a_rare_score_stay_values(group):
     command("curate", recipe)
     query = "SELECT status, count(*), count(quality), count(rare) FROM results GROUP BY ALL"
     assert select(query) == [("kept", 42, 39, 2)]
+
+
+def test_a_score_that_has_never_had_values_shares_the_pass_of_an_earlier_group(group):
+    write_tar("pool/0.tar", range(12))
+    Path("down").touch()
+    command("curate", save_recipe("pool", "webdataset", scores=[HASHES, group("quality")]))
+    assert len(Path("calls").read_text().split()) == 12
 
 
 def test_a_crawl_whose_first_links_are_dead_runs_through(tmp_path, monkeypatch):
