@@ -323,7 +323,7 @@ def _parse_message(fields: Mapping[str, Any], place: str) -> Message:
     ``place`` names the message in this error.
     """
     for name in _UNSUPPORTED_IN_MESSAGES:
-        if _is_set(fields.get(name)):
+        if name in fields and _is_set(fields[name]):
             raise _unsupported_error(place, name)
     if fields.get("channel", "final") != "final":
         raise _unsupported_error(place, f"channel: {fields['channel']}")
@@ -345,8 +345,8 @@ def _parse_message(fields: Mapping[str, Any], place: str) -> Message:
         parts.append(content)
 
     images = []
-    for name in IMAGES:
-        images += [_parse_image(image) for image in _as_list(fields.get(name) or [])]
+    for name in filter(fields.get, IMAGES):
+        images += [_parse_image(image) for image in _as_list(fields[name])]
     if images:
         # With the role "user", images without a placeholder are inserted before the text.
         [with_images] = _place_images([Message("user", tuple(parts))], images)
@@ -522,7 +522,7 @@ def _add_context(row: Mapping[str, Any], messages: list[Message]) -> list[Messag
             continue
         if not system_messages:
             system_messages = [Message("system", (system_prompt,))]
-        elif _join_texts(system_messages[0].parts) != (system_prompt,):
+        elif _join_texts(system_messages[0]).parts != (system_prompt,):
             raise TextError("bad_messages", f"`{name}` differs from the chat's system message")
 
     history = _parse_history(row.get("history") or [])
@@ -551,10 +551,13 @@ def _place_images(messages: list[Message], images: list[MessageImage]) -> list[M
     Raises:
         TextError: If the placeholders do not match the images, or stand for video or audio.
     """
-    messages = [replace(message, parts=_join_texts(message.parts)) for message in messages]
+    messages = [_join_texts(message) for message in messages]
     parts = [part for message in messages for part in message.parts]
     image_parts = [part for part in parts if isinstance(part, MessageImage)]
     texts = [part for part in parts if isinstance(part, str)]
+    has_marks = any(map(placeholders.ANY_MEDIUM.search, texts))
+    if not images and not image_parts and not has_marks:
+        return messages
     if image_parts and all(image.number is not None for image in image_parts):
         return [_place_by_index(message, images) for message in messages]
     if image_parts == images:  # The column only repeats the images in the messages.
@@ -581,8 +584,7 @@ def _place_images(messages: list[Message], images: list[MessageImage]) -> list[M
         if images and not image_parts and not has_plain:
             return _place_by_number(messages, dict(enumerate(images, start=first_number)))
 
-    # There is nothing to place or check without images, empty image slots or any `<...>`.
-    if not images and _NEXT_IMAGE not in image_parts and not any("<" in text for text in texts):
+    if not images and _NEXT_IMAGE not in image_parts and not has_marks:
         return messages
     for name, pattern in (("<video>", placeholders.VIDEO), ("<audio>", placeholders.AUDIO)):
         if any(_find_placeholders(text, pattern, strict=True) for text in texts):
@@ -714,15 +716,17 @@ def _place_by_index(message: Message, images: list[MessageImage]) -> Message:
     return replace(message, parts=tuple(parts))
 
 
-def _join_texts(parts: tuple[Any, ...]) -> tuple[Any, ...]:
+def _join_texts(message: Message) -> Message:
     """Concatenate adjacent strings among the parts of a message."""
+    if len(message.parts) == 1:
+        return message
     joined: list[Any] = []
-    for part in parts:
+    for part in message.parts:
         if joined and isinstance(part, str) and isinstance(joined[-1], str):
             joined[-1] += part
         else:
             joined.append(part)
-    return tuple(joined)
+    return replace(message, parts=tuple(joined))
 
 
 def _find_placeholders(text: str, pattern: str, *, strict: bool) -> list[tuple[int, int]]:

@@ -24,6 +24,8 @@ VIDEO = (
     r"|<(?:video|__dj__video|\|video\||\|video_pad\|)>"
 )
 AUDIO = r"<(?:audio|__dj__audio|\|audio\|)>"
+ANY_MEDIUM = re.compile(r"<[\w|]*(?:image|img|video|audio)", re.IGNORECASE)
+"""A part of each placeholder above. It quickly rules them out for most texts."""
 
 _CHUNK_END = r"<\|(?:__dj__eoc|endofchunk)\|>"  # Data-Juicer, OpenFlamingo
 _END = (
@@ -83,6 +85,8 @@ def strip_end_tokens(text: str) -> str:
 
 def spell_numbered_images(text: str) -> str:
     """Replace each placeholder such as ``<image_2>`` by the words "image 2"."""
+    if not ANY_MEDIUM.search(text):
+        return text
     matches = find_outside_code(text, NUMBERED_IMAGE)
     first, *others = _texts_around(text, matches)
     pairs = zip(matches, others, strict=True)
