@@ -147,6 +147,7 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -m benchmarks.packs_growth
 	$(BIN)/python -m benchmarks.large_index
 	$(BIN)/python -m benchmarks.training_work
+	rm -rf workspace/breadth && $(BIN)/python -m benchmarks.breadth workspace/breadth --scale 0.1
 
 quality: setup  ## compare the starters' decisions with labels: make quality CHECKOUTS=FOLDER
 	$(BIN)/python -m benchmarks.quality $(or $(CHECKOUTS),workspace/checkouts) workspace/quality $(OPTIONS)

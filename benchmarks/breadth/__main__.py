@@ -34,7 +34,8 @@ def main() -> None:
 
 def print_row(work: Path, row: str, scale: float) -> None:
     (work / row).mkdir(parents=True)
-    for path, unit, cost, floor in import_module(f"benchmarks.breadth.{row}").measure(work / row, scale):
+    module = import_module(f"benchmarks.breadth.{row}")
+    for path, unit, cost, floor in module.measure(work / row, scale):
         print(f"| {path} | {unit} | {cost:.3g} | {floor:.3g} | {cost / floor:.1f} |", flush=True)
 
 

@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 from py3langid.langid import LanguageIdentifier
 
 
-class CompiledIdentifier(LanguageIdentifier):  # type: ignore[misc]
+class CompiledIdentifier(LanguageIdentifier):
     """A `LanguageIdentifier` with the same results. It needs ``norm_probs``."""
 
     @cached_property
-    def _automaton(self) -> tuple[NDArray[Any], ...]:
+    def _automaton(self) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
         return np.asarray(self.tk_nextmove), np.asarray(self.tk_row), np.asarray(self.tk_output)
 
     @cached_property
@@ -49,7 +49,7 @@ def _count_features(
     features = np.empty(len(data), np.int64)
     counts = np.zeros(num_features, np.uint16)  # Callers pass at most 2,000 characters.
     num_found = 0
-    state = 0
+    state = np.int64(0)
     for byte in data:
         state = np.int64(moves[(np.int64(rows[state]) << 8) + byte])
         feature = feature_of_state[state]

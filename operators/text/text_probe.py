@@ -11,6 +11,7 @@ space, so word-based measures do not apply to languages without spaces.
 
 import hashlib
 import json
+import re
 import unicodedata
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
@@ -30,6 +31,7 @@ ROLES = ("system", "user", "assistant")
 STOP_WORDS = frozenset("the be to of and that have with".split())
 
 _BULLETS = tuple("•‣◦▪●-*")
+_SPACES = re.compile("  +")
 _ELLIPSES = ("...", "…")
 _SENTENCE_ENDS = tuple('.!?"”。！？')
 
@@ -122,8 +124,12 @@ class TextProbe(Operator):
 
 def hash_text(turns: list[Turn]) -> str:
     """Return the SHA-256 of a text's roles and normalised messages, for exact deduplication."""
-    normalized = [(turn.role, normalize(turn.text)) for turn in turns]
-    return hashlib.sha256(json.dumps(normalized).encode()).hexdigest()
+    return _hash_normalized(turns, [normalize(turn.text) for turn in turns])
+
+
+def _hash_normalized(turns: list[Turn], texts: list[str]) -> str:
+    messages = [(turn.role, text) for turn, text in zip(turns, texts, strict=True)]
+    return hashlib.sha256(json.dumps(messages).encode()).hexdigest()
 
 
 def measure(turns: list[Turn]) -> dict[str, Any]:
@@ -138,10 +144,12 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
     lines = _nonblank_lines(text)
     is_chat = turns[0].role is not None
     num_ellipses = sum(text.count(ellipsis) for ellipsis in _ELLIPSES)
+    normalized = [normalize(turn.text) for turn in turns]
+    lowercase = f" {' '.join(normalized).lower()} "
 
     return {
         "kind": "chat" if is_chat else "text",
-        "sha256": hash_text(turns),
+        "sha256": _hash_normalized(turns, normalized),
         "num_chars": sum(len(turn.text) for turn in turns),
         "num_words": num_words,
         "num_lines": len(lines),
@@ -150,7 +158,7 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
         "alnum_fraction": words.num_alphanumeric / len(text),
         "letter_word_fraction": words.num_with_letters / num_words,
         "symbol_fraction": max(text.count("#"), num_ellipses) / num_words,
-        "stop_words": len(STOP_WORDS.intersection(text.lower().split())),
+        "stop_words": sum(f" {word} " in lowercase for word in STOP_WORDS),
         "ended_line_fraction": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
         "bullet_line_fraction": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
         "ellipsis_line_fraction": sum(line.endswith(_ELLIPSES) for line in lines) / len(lines),
@@ -185,7 +193,9 @@ def _nonblank_lines(text: str) -> list[str]:
 
 def normalize(text: str) -> str:
     """Return the text in NFC, with single spaces as the only white space."""
-    return " ".join(unicodedata.normalize("NFC", text).split())
+    text = unicodedata.normalize("NFC", text).replace("\n", " ")
+    # A printable text has no other white space than spaces, and need not be split into words.
+    return _SPACES.sub(" ", text).strip() if text.isprintable() else " ".join(text.split())
 
 
 def read_texts(

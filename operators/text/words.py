@@ -105,14 +105,14 @@ def count_repeated_characters(
     for position in np.flatnonzero(counts > 1):
         rank = (counts[position], lengths[position : position + n].sum())
         if rank > top_rank:
-            top = position
+            top = int(position)
             top_rank = rank
 
     num_characters = 0
     end = 0
-    for position, first in enumerate(firsts):
+    for start, first in enumerate(firsts):
         is_counted = first == top if is_only_top else counts[first] > 1
         if is_counted:
-            num_characters += lengths[max(position, end) : position + n].sum()
-            end = position + n
+            num_characters += lengths[max(start, end) : start + n].sum()
+            end = start + n
     return num_characters

@@ -9,7 +9,7 @@ A takedown blanks its rows. If the centroids were fitted to one of them, it dele
 """
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
@@ -219,7 +220,7 @@ def has_known_rows(path: str) -> bool:
     return in_index and not path.endswith(f"/{_CENTROIDS}")
 
 
-def blank_rows(storage: Storage, path: str, numbers: Sequence[int]) -> None:
+def blank_rows(storage: Storage, path: str, numbers: NDArray[np.int64]) -> None:
     """Erase the id and the content of some known rows.
 
     Their ``set_name`` stays, so the next update takes them for removed, and regroups their sets.

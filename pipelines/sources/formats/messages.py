@@ -198,6 +198,8 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
     else:
         return None
     messages = _add_context(row, messages)
+    if any(isinstance(part, bytes) for message in messages for part in message.parts):
+        raise TextError("bad_messages", "a message has bytes instead of a text")
     messages = _map_texts(messages, placeholders.strip_end_tokens)
     messages = _fill_objects(messages, row.get("objects"))
 

@@ -1,10 +1,10 @@
 """The base class for texts, web documents and conversations, which are loaded as JSON objects."""
 
-import json
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 
 from nextscale.operators.text.text_probe import TextError
@@ -58,6 +58,9 @@ class JsonRows(Modality):
     def content(self, source: Source, values: Mapping[str, Any]) -> bytes:
         """Return a table row's content as normalised UTF-8 JSON. Raises TextError if invalid."""
         try:
-            return json.dumps(self.parse_row(source, values), ensure_ascii=False).encode()
+            # Keys depend on these bytes. They are those of `json.dumps`, which is slower.
+            return msgspec.json.format(
+                msgspec.json.encode(self.parse_row(source, values)), indent=0
+            )
         except UnicodeEncodeError:
             raise TextError("bad_text", "the text contains half a surrogate pair") from None

@@ -6,7 +6,7 @@ identifies a stored part of documents, whose rows are in the same order.
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -113,7 +113,7 @@ def has_unknown_images(storage: Storage, known: Sequence[KnownPart], documents: 
     if not with_codes:
         return True
 
-    keys = set()
+    keys: set[Hashable] = set()
     for part in with_codes:
         errors = storage.read_table(part.results, ["error"])["error"].to_pylist()
         for document, error in zip(_read_documents(storage, part.documents), errors, strict=True):

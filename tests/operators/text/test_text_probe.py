@@ -141,6 +141,16 @@ BAD: list[tuple[Any, str]] = [
 ]
 
 
+@given(st.lists(st.sampled_from([*" \n\t\r\xa0\u2003\x1f", "The", "of", "e\u0301", "x", "\u200b"])))
+def test_the_hash_and_the_stop_words_follow_their_definitions(pieces):
+    text = "".join(pieces) + "."
+    measures = measure([Turn(None, text)])
+    words = unicodedata.normalize("NFC", text).split()
+    hashed = json.dumps([[None, " ".join(words)]]).encode()
+    assert measures["sha256"] == hashlib.sha256(hashed).hexdigest()
+    assert measures["stop_words"] == len({"the", "of"} & {word.lower() for word in words})
+
+
 def test_an_invalid_text_fails_only_its_row() -> None:
     earlier_error = {"stage": "index", "type": "bad_json", "message": "m"}
 

@@ -6,6 +6,8 @@ import json
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError, parse
@@ -281,3 +283,15 @@ def test_objects_fill_their_placeholders_in_order():
 def test_objects_that_do_not_fit_fail_the_row(objects):
     with pytest.raises(TextError, match="`objects"):
         parts(chat("<image>Find <ref-object>.", "<bbox>") | {"image": "a.jpg", "objects": objects})
+
+
+@given(st.text(min_size=1).filter(lambda text: "<" not in text))
+def test_the_bytes_that_name_a_text_are_those_of_the_standard_library(text):
+    for row in ({"text": text}, chat(answer=text, loss=False)):
+        assert TEXTS.modality.content(TEXTS, row) == json.dumps(row, ensure_ascii=False).encode()
+
+
+@pytest.mark.parametrize("row", [chat() | {"system": b"S."}, {"text": "Half a pair: \ud83d"}])
+def test_a_value_that_is_not_text_fails_its_row(row):
+    with pytest.raises(TextError):
+        TEXTS.modality.content(TEXTS, row)
