@@ -24,7 +24,9 @@ def write_data(folder: Path, scale: float, num_texts: int = 2_000) -> int:
     from benchmarks.breadth.measure import draw_text
 
     def draw_page(number: int) -> str:
-        return "\n".join(draw_text((number, paragraph), 6) for paragraph in range(5))
+        # No sentence may repeat, because only some tools count its first occurrence as repeated.
+        sentences = draw_text(number, 30).replace(". ", ".\n").splitlines()
+        return "\n".join(" ".join(sentences[start : start + 6]) for start in range(0, 30, 6))
 
     count = max(10, round(num_texts * scale))
     with open(folder / "texts.jsonl", "w", encoding="utf-8") as file:
