@@ -9,6 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from nextscale.infra.plain_text import one_line
 from nextscale.infra.schema import PACK_LIMITS
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_without_media
@@ -176,7 +177,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
         example = _example(subset.examples, dataset, reason) or _example(storage, dataset, reason)
         assert example is not None, f"no sample of {dataset} has the reason {reason}"
         key, message = example
-        detail = f" ({message[:MAX_MESSAGE]})" if message else ""
+        detail = f" ({one_line(message[:MAX_MESSAGE])})" if message else ""
         lines.append(f"{num_lost:,} of {num_total:,} {population} of {dataset} {status}: {reason}")
         lines.append(f"  example: {key}{detail}")
         lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
@@ -507,8 +508,8 @@ def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
 def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None] | None:
     """Return (name, error message) of a sample that was rejected or failed for ``reason``.
 
-    The name is ``<file>#<row>`` for a row of a source table, and otherwise the sample's key.
-    Returns None if no sample has this reason.
+    The name is ``<file>#<row>`` for a row of a source table, and otherwise the sample's key, or
+    its id if the key cannot be typed. Returns None if no sample has this reason.
     """
     # Decisions have a column `reason`. In other tables, the reason is "<stage>:<error type>".
     decision_reason = "if(starts_with(reason, 'balance:'), 'balance', reason)"
@@ -535,7 +536,8 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
                     "WHERE sample_id = ?"
                 )
                 [(key, message)] = con.execute(sql, [sample_id]).fetchall()
-                return key, message
+                is_typable = key.isprintable() and not key.startswith("-")
+                return key if is_typable else sample_id, message
     return None
 
 
@@ -567,7 +569,7 @@ def _explain_missing(recipe: Recipe, rule: Rule, key: str) -> str:
     """Return a clause with the fields that a rule has read from a sample, or a likely cause."""
     names = list_field_names(rule.expression)
     if names:
-        query = "SELECT metadata FROM samples WHERE coalesce(table_row, key) = ? LIMIT 1"
+        query = "SELECT metadata FROM samples WHERE ? IN (table_row, key, sample_id) LIMIT 1"
         with catalog.connect(recipe.storage, query=query) as con:
             rows = con.execute(query, [key]).fetchall()
         fields = parse_metadata(rows[0][0] if rows else None) or {}

@@ -20,6 +20,7 @@ import pyarrow as pa
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.global_settings import SharedSettings
+from nextscale.infra.plain_text import for_terminal
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.user_errors import explain_errors
@@ -351,7 +352,7 @@ class _PrintHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         # Jupyter shows stderr in red.
         stream = sys.stdout if "ipykernel" in sys.modules else sys.stderr
-        print(_reword_for_python(record.getMessage()), file=stream, flush=True)
+        print(for_terminal(_reword_for_python(record.getMessage())), file=stream, flush=True)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ import re
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.text import decode_file
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -53,7 +54,7 @@ def read_overrides(recipe: Recipe) -> list[Line]:
     ):
         if row.problem:
             raise ConfigError(f"{path}: {row.problem}")
-        cells = [cell.strip() for cell in row.cells]
+        cells = [unescape_cell(cell.strip()) for cell in row.cells]
         while cells and not cells[-1]:  # Spreadsheets save all columns that were ever used.
             cells.pop()
         if cells and [cell.lower() for cell in cells] not in (HEADER, HEADER[:2]):

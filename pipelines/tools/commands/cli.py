@@ -24,6 +24,7 @@ from typer.core import TyperCommand, TyperGroup
 from nextscale import __version__
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
+from nextscale.infra.plain_text import for_terminal
 from nextscale.infra.standard_streams import tolerate_closed_streams
 from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.waiting import announce_if_slow
@@ -83,7 +84,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"{name}: {_usage_message(error, name)}", file=sys.stderr)
         return 2
     except NextscaleError as error:
-        print(f"{name}: {error}", file=sys.stderr)
+        print(f"{name}: {for_terminal(error)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt as interrupt:
         cause = "".join(interrupt.args)
@@ -276,7 +277,7 @@ class _Stderr(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         _Stderr.num_lines += 1
-        print(record.getMessage(), file=sys.stderr, flush=True)
+        print(for_terminal(record.getMessage()), file=sys.stderr, flush=True)
 
 
 def show_messages() -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from typer import Argument, Option
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.plain_text import for_terminal
 
 if TYPE_CHECKING:
     from nextscale.pipelines.recipes.mixture import Mixture
@@ -136,7 +137,7 @@ def exit_status(recipe: "Recipe", allow_empty: bool, *, needs_documents: bool = 
 
 def print_lines(lines: Iterable[object]) -> None:
     for line in lines:
-        print(line, flush=True)
+        print(for_terminal(line), flush=True)
 
 
 def print_next(command: str, *arguments: object, overrides: Sequence[str] | None = None) -> None:

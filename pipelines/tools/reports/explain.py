@@ -6,6 +6,7 @@ from typing import Any, cast
 import duckdb
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.plain_text import one_line
 from nextscale.infra.schema import OVERRIDE
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan, scan_files
@@ -35,7 +36,7 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
     records = catalog.records(storage, dataset=dataset)
     with catalog.connect(storage, query="results") as con:
         sample_id, key = _find_sample(con, storage, records, sample)
-        yield f"{sample_id}  {key}"
+        yield f"{sample_id}  {one_line(key)}"
 
         if ("results",) in con.execute("SHOW TABLES").fetchall():
             outcomes = con.execute(
@@ -47,7 +48,7 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
                 outcome = f"{status} ({reason})" if reason else status
                 if not_packed:
                     outcome += f", but not packed ({not_packed})"
-                yield f"  {name}: {outcome}  {location or ''}"
+                yield f"  {name}: {outcome}  {one_line(location or '')}"
 
         # Packs are searched by document, so the document ids are collected from earlier tables.
         documents: set[str] = set()
@@ -137,7 +138,7 @@ def _find_sample(
             f'`nextscale sql "SELECT sample_id, key FROM samples" -w {storage.root}`'
         )
     if len(matches) > 1:
-        listed = ", ".join(f"{id_} ({key})" for id_, key in matches[:MAX_MATCHES])
+        listed = ", ".join(f"{id_} ({one_line(key)})" for id_, key in matches[:MAX_MATCHES])
         more = ", ..." if len(matches) > MAX_MATCHES else ""
         raise ConfigError(f"`{sample}` matches several samples: choose one of {listed}{more}")
     return matches[0]
@@ -227,7 +228,7 @@ def _fetch_dicts(
 
 def _shorten(value: Any) -> str:
     """Format a value on one line, truncated to `MAX_CHARACTERS`."""
-    text = f"{value:.7g}" if isinstance(value, float) else " ".join(str(value).split())
+    text = f"{value:.7g}" if isinstance(value, float) else one_line(value)
     if len(text) <= MAX_CHARACTERS:
         return text
     return f"{text[:MAX_CHARACTERS]}... ({len(text):,} characters)"

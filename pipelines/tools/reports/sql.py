@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from nextscale.infra.cards import markdown_row
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.plain_text import escape_cell_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.sql.scope import Scope
@@ -166,7 +167,8 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
             if type_.id in NUMBERS:
                 columns.append(f"#{position}")
             else:
-                columns.append(f"#{position}::VARCHAR AS {quote(name)}")
+                cell = escape_cell_sql(f"#{position}::VARCHAR")
+                columns.append(f"{cell} AS {quote(name)}")
         rows = rows.project(", ".join(columns))
     elif format_ == "markdown":
         rows = rows.project("COLUMNS(*)::VARCHAR")
@@ -187,7 +189,7 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
 
     if format_ == "markdown":
         names = reader.schema.names
-        file.write(f"| {' | '.join(names)} |\n|{'---|' * len(names)}\n".encode())
+        file.write(f"{markdown_row(names)}\n|{'---|' * len(names)}\n".encode())
     for batch in batches:
         for row in batch.to_pylist():
             line = row["line"] if format_ == "json" else markdown_row(list(row.values()))

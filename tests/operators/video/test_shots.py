@@ -133,7 +133,7 @@ def test_a_real_clip_without_cuts_is_one_shot(assets: Path, name: str) -> None:
 
 
 def test_a_real_video_is_cut_where_a_person_sees_the_cuts(assets: Path) -> None:
-    """The video has a fade of 2 seconds, a pan, and three cuts that were located by eye."""
+    """The video has a fade of 2 seconds, a pan, and three model-labelled cuts."""
     location = {"root": str(assets / "videos"), "uri": "bbb_0_30.webm"}
     result = split(Shots(), video_batch(location))
     starts = [start for start, _ in spans(result)]

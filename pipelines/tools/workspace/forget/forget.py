@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
 from nextscale.infra.sql.queries import quote
@@ -398,7 +399,7 @@ def _read_names(path: str) -> list[str]:
         for row in rows:
             if row.problem:
                 raise ConfigError(f"--ids {path}: {row.problem}")
-        names = [",".join(row.cells).rstrip(",") for row in rows]
+        names = [unescape_cell(",".join(row.cells).rstrip(",")) for row in rows]
     names = [name.strip() for name in names if name.strip()]
     return names[1:] if names and names[0].lower() in ("sample_id", "key") else names
 

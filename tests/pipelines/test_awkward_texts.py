@@ -1,0 +1,110 @@
+"""Names and captions stay text in the terminal, in commands, in pages, in cards and in CSV."""
+
+import csv
+import json
+import re
+import shlex
+from html.parser import HTMLParser
+from pathlib import Path
+
+import pytest
+from markdown_it import MarkdownIt
+
+from tests.pipelines.projects import command, save_image, save_recipe, save_rows, select
+
+TEXTS = [
+    "a'$(echo HELLO)'",
+    "\x1b[2J\x1b]0;title\x07",
+    "two\nFAKE lines",
+    "=1+1",
+    "-flag",
+    "'@quoted",
+    "<blink>![pixel](pixel.png)|[link](away)",
+    "gnp.\u202eexe",
+]
+MOSAIC = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "pack": {}}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_source(texts, **sections):
+    rows = []
+    for number, text in enumerate(texts):
+        save_image(f"pool/{number}.png", number)
+        fields = {"id": text, "caption": f"{text} is a caption.", "license": text}
+        rows.append({"image": f"{number}.png"} | fields)
+    save_rows("pool/rows.jsonl", rows)
+    return save_recipe("pool", "jsonl", {"key_column": "id"}, **sections)
+
+
+def list_elements(page):
+    elements = []
+    parser = HTMLParser()
+    parser.handle_starttag = lambda tag, attributes: elements.append((tag, dict(attributes)))
+    parser.feed(page)
+    return elements
+
+
+def check_terminal(output):
+    assert not re.search("[\x1b\x07\u202e]|^FAKE", output, re.MULTILINE), output
+
+
+def check_page(page):
+    for tag, attributes in list_elements(page):
+        assert tag != "blink"
+        assert attributes.get("src") != "pixel.png"
+        assert attributes.get("href") != "away"
+
+
+def test_all_outputs_show_the_texts_as_texts():
+    recipe = write_source(TEXTS, **MOSAIC, captions={"operator": {"engine": "given"}})
+    check_terminal(command("pack", recipe))
+    check_terminal(command("stats", recipe))
+    for sample_id in select("SELECT sample_id FROM results"):
+        check_terminal(command("explain", recipe, sample_id))
+    check_terminal(command("explain", recipe, "\x1b[2J absent", status=2))
+    query = "SELECT key, metadata ->> 'license' AS \"<blink>\", '-1.5' AS number FROM results"
+    # DuckDB spells out control characters, and leaves the direction of a cell to the terminal.
+    check_terminal(command("sql", recipe, query).replace("\u202e", ""))
+
+    command("report", recipe, "-o", "report.html")
+    check_page(Path("report.html").read_text())
+    command("export", recipe, "-o", "export")
+    command("sql", recipe, query, "-o", "rows.md")
+    for card in Path().rglob("*.md"):
+        check_page(MarkdownIt().enable("table").render(card.read_text()))
+
+    command("sql", recipe, query, "-o", "rows.csv")
+    with open("rows.csv", newline="") as file:
+        rows = list(csv.reader(file))[1:]
+    escaped = {"=1+1": "'=1+1", "-flag": "'-flag", "'@quoted": "''@quoted"}
+    expected = [escaped.get(text, text) for text in TEXTS]
+    assert sorted(rows) == sorted([text, text, "-1.5"] for text in expected)
+    command("sql", recipe, query, "--format", "json", "-o", "rows.jsonl")
+    keys = [json.loads(line)["key"] for line in Path("rows.jsonl").read_text().splitlines()]
+    assert sorted(keys) == sorted(TEXTS)
+
+
+def test_the_keys_of_a_query_name_their_samples_again():
+    recipe = write_source(["=1+1", "-flag", "'@quoted", "plain"])
+    command("curate", recipe)
+    query = "SELECT key AS sample, 'drop' AS decision FROM results WHERE key[1] IN ('=', '''')"
+    command("sql", recipe, query, "-o", "overrides.csv")
+    command("sql", recipe, "SELECT key FROM results WHERE key = '-flag'", "-o", "ids.csv")
+
+    command("curate", recipe, "overrides=overrides.csv")
+    command("forget", recipe, "--ids", "ids.csv", "--yes")
+    assert select("SELECT key FROM results WHERE status = 'kept'") == ["plain"]
+
+
+@pytest.mark.parametrize("text", TEXTS[:5])
+def test_the_printed_command_explains_the_sample(text):
+    save_image(f"pool/{text}.png", 0, caption="Random colours.")
+    recipe = save_recipe("pool", decide={"rules": [{"name": "none", "keep": "width > 1000"}]})
+    output = command("curate", recipe, "--allow-empty")
+    check_terminal(output)
+    [words] = re.findall(r"`nextscale (explain .*)` shows", output)
+    assert "rejected (none)" in command(*shlex.split(words))
