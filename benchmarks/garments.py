@@ -7,7 +7,7 @@ The model trains on 1,000 product photographs of Fashion-MNIST (Debian: dataset-
 level 64. FOLDER gets the images and the workspace.
 
 `draw` samples 200 images with the default settings, and writes `samples.png`, whose first two rows
-are real. The target is 80% of right classes, with 0.8 of the real images' variety.
+are real.
 
 `faults` replaces 5% of the images by noise, and gives another 5% a wrong caption. It reports how
 well the stored losses find them. Give it a folder of its own.

@@ -13,7 +13,6 @@ include_patterns = [
     "*.md",
     "benchmarks/**.md",
     "*/weights/README.md",
-    "findings/README.md",
     "lab/README.md",
     "packing/README.md",
 ]
