@@ -12,7 +12,8 @@ from nextscale.infra.tables.names import SHARD_INDEXES, SHARD_LIST_FILE
 from nextscale.infra.tables.records import TableRecord
 
 KEEP_TRY = {"disabled_optimizers": "common_subexpressions"}
-"""DuckDB 2.0 would move repeated subexpressions out of a TRY, where their errors are not caught."""
+"""DuckDB 2.0 would move repeated subexpressions out of a TRY, where their errors are not caught
+(findings/duckdb_try_and_shared_parts.sh)."""
 NO_HIVE = "hive_partitioning = false"
 """Without this option, DuckDB turns a folder such as ``source=laion`` in a path into a column."""
 

@@ -31,7 +31,8 @@ COUNTERS = {
 FAILED_ROWS = Counter("nextscale_failed_rows", "Failed rows by stage and type", (*LABELS, "reason"))
 ROWS_LEFT = Gauge("nextscale_rows_left", "Rows that a running phase has not finished", LABELS)
 MAX_REASONS = 20  # Limits a phase's labels, because custom operators may write any error type.
-REFRESH_S = 5.0  # Ray 2.60 drops a gauge that was not set for two export intervals (20 s).
+# Ray 2.60 drops a gauge that was not set for 20 s (findings/ray_gauge_disappears.sh).
+REFRESH_S = 5.0
 
 
 class PhaseMetrics:

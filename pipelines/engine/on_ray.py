@@ -150,7 +150,8 @@ def _summaries(
             )
         try:
             dataset = make_dataset(sized, reference, round_units)
-            # Ray's dashboard shows this name. A slash would break the path of its log file.
+            # Ray's dashboard shows this name. A slash would break the path of its log file
+            # (findings/ray_data_name_with_a_slash.sh).
             dataset.set_name(f"{stage_of(table)}-{table}".replace("/", "-"))
             for summary in cast(Iterable[Summary], dataset.iter_rows()):
                 num_lost_rounds = 0
