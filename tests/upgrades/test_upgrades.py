@@ -42,7 +42,7 @@ def select_photo(columns, number):
     return select(f"SELECT {columns} FROM results WHERE key LIKE '%/{number:05d}'")
 
 
-@pytest.mark.parametrize("format_number", [7, 9])
+@pytest.mark.parametrize("format_number", [7, 9, 10])
 @pytest.mark.parametrize("dataset", earlier.FINISHED)
 @pytest.mark.promise
 def test_a_finished_dataset_keeps_its_paid_results(dataset, facts, server):
@@ -51,7 +51,7 @@ def test_a_finished_dataset_keeps_its_paid_results(dataset, facts, server):
     assert earlier.read_results(dataset) == facts["results"][dataset]
 
 
-@pytest.mark.parametrize("format_number", [7, 9])
+@pytest.mark.parametrize("format_number", [7, 9, 10])
 @pytest.mark.parametrize("dataset", ["stopped", "estimated"])
 def test_an_unfinished_dataset_only_pays_for_the_missing_answers(dataset, facts, server):
     patterns = set(earlier.PATTERNS[dataset])
@@ -65,7 +65,7 @@ def test_an_unfinished_dataset_only_pays_for_the_missing_answers(dataset, facts,
     assert sum("old mosaic" in text for text in texts) == len(paid)
 
 
-@pytest.mark.parametrize("format_number", [7, 9])
+@pytest.mark.parametrize("format_number", [7, 9, 10])
 def test_the_takedown_holds_when_its_tar_is_read_again(server):
     Path("photos/00000.tar").touch()
     command("curate", "photos.yaml")
@@ -76,7 +76,7 @@ def test_the_takedown_holds_when_its_tar_is_read_again(server):
     assert f"Alt text {earlier.FORGOTTEN}" not in captions
 
 
-@pytest.mark.parametrize("format_number", [7, 8, 9])
+@pytest.mark.parametrize("format_number", [7, 8, 9, 10])
 @pytest.mark.usefixtures("without_summaries")
 def test_labels_and_overrides_apply_to_new_decisions(server):
     rule = {"name": "good", "keep": "quality = 4"}  # Only the earlier judge gives this score.
@@ -124,7 +124,7 @@ def test_overrides_early_rules_and_mixtures_run_no_network_again(facts, server):
     ]
 
 
-@pytest.mark.parametrize("format_number", [7, 9])
+@pytest.mark.parametrize("format_number", [7, 9, 10])
 def test_the_training_resumes_from_its_checkpoint_on_its_pinned_packs():
     command("workspace", "gc", "photos.yaml", "--days", "0")
     storage = Storage("workspace")
@@ -264,9 +264,9 @@ def test_an_upgrade_is_refused_during_a_run_and_marks_all_sources():
     assert {json.loads(path.read_text())["format"] for path in records} == {FORMAT}
 
 
-def test_each_format_that_is_upgraded_has_an_archive():
-    archives = sorted(path.name for path in earlier.ARCHIVES.glob("*.tar.xz"))
-    assert archives == [f"format-{number}.tar.xz" for number in range(OLDEST_FORMAT, FORMAT)]
+def test_each_format_has_an_archive():
+    archives = {path.name for path in earlier.ARCHIVES.glob("*.tar.xz")}
+    assert archives == {f"format-{number}.tar.xz" for number in range(OLDEST_FORMAT, FORMAT + 1)}
 
 
 @pytest.mark.parametrize("format_number", [8])

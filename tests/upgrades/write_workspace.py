@@ -1,9 +1,8 @@
 """Write ``format-N.tar.xz``, a tiny project whose workspace all later versions must open.
 
-Run this in the repository, with the code of the last commit that has the format N:
+Run this in the repository, once the code has the format N:
 
-    git worktree add ../earlier/nextscale COMMIT
-    PYTHONPATH=../earlier python -m tests.upgrades.write_workspace
+    python -m tests.upgrades.write_workspace
 
 Never write an existing archive again with newer code. `earlier_workspace` describes the content.
 """
