@@ -3,19 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
-import pyarrow as pa
-
-from nextscale.infra.image.pixels import decode
-from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
-from nextscale.operators.web import web_page
 from nextscale.pipelines.sources.formats.messages import Message, MessageImage
 from nextscale.pipelines.sources.modalities.texts import Chats
 from nextscale.pipelines.sources.modalities.web import Interleaved
-from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
-from nextscale.pipelines.sources.source import Glimpse, Row, Source
-
-MAX_IMAGES = 3  # A preview shows at most this many images.
+from nextscale.pipelines.sources.source import Source
 
 
 class Conversations(Chats, Interleaved):
@@ -30,14 +22,6 @@ class Conversations(Chats, Interleaved):
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return (*source.text_columns, source.images_column)
-
-    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
-        """Return the messages and the first images of a conversation, for a preview."""
-        texts = [f"{part.role}: {part.text}" for part in web_page.parse(row["bytes"]) if part.text]
-        wanted = wanted_names(row["bytes"], MAX_IMAGES)
-        [files] = read_page_images(source, pa.table({"uri": [row["uri"]]}), [wanted]).to_pylist()
-        images = [decode(file["data"], short_side).rgb for file in files if file["data"]]
-        return Glimpse(texts, images)
 
     def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:
         """Flatten a chat into four parallel lists, with one position for each text or image.

@@ -9,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.schema import Content, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
@@ -31,6 +32,7 @@ from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Row, So
 
 # If a document's images are timestamps in a video, one of these columns may name the video.
 VIDEO_IDS = ("video_id", "id")
+_PREVIEW_IMAGES = 3
 _TIME = re.compile(r"\d+(\.\d+)?")
 
 
@@ -64,6 +66,19 @@ class Interleaved(JsonRows):
             _hash_document(data, first_images + other_images)
             for data, first_images, other_images in zip(documents, loaded, remaining, strict=True)
         ]
+
+    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Return the texts and those of the first images that can be read, for a preview."""
+        parts = [part for part in web_page.parse(row["bytes"]) if part.text]
+        texts = [f"{part.role}: {part.text}" if part.role else part.text for part in parts]
+        location = pa.Table.from_pylist([{"uri": row["uri"], "downloads": row.get("downloads")}])
+        wanted = wanted_names(row["bytes"], _PREVIEW_IMAGES)
+        [files] = read_page_images(source, location, [wanted]).to_pylist()
+        images = []
+        for file in files:
+            with suppress(DecodeError):
+                images.append(decode(file["data"] or b"", short_side).rgb)
+        return Glimpse(texts, images)
 
     def names_files(self, content: bytes) -> bool:
         """Return whether a document names an image by a path, and not by a URL or by its bytes."""
@@ -110,10 +125,6 @@ class WebDocuments(Interleaved):
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return (source.texts_column, source.images_column)
-
-    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
-        """Return the texts of a document, for a preview."""
-        return Glimpse([part.text for part in web_page.parse(row["bytes"]) if part.text])
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         """Find a table's lists of texts and images. Raises WrongSchemaError if unusable."""

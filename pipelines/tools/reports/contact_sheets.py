@@ -204,6 +204,18 @@ def large_images(row: dict[str, Any]) -> tuple[str, ...]:
     return tuple(image_uri(image) for image in images)
 
 
+def large_document(source: Source, row: dict[str, Any]) -> tuple[Sequence[str], list[str]]:
+    """Return the texts of a text, page or conversation, and its first images as data URIs."""
+    if row["error"] is not None:
+        return (), []
+    try:
+        with VideoProcess() as process:
+            texts, images = source.modality.glimpse(source, row, LARGE, process)
+    except DecodeError:
+        return (), []
+    return texts, [image_uri(shrink(image, LARGE)) for image in images]
+
+
 def large_videos(row: dict[str, Any]) -> tuple[str, ...]:
     """Return a clip's video as a data URI, or nothing if it has an error or cannot be decoded."""
     if row["error"] is not None:

@@ -7,7 +7,7 @@ examples of rare rejection reasons, until the user asks for all samples.
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -41,6 +41,7 @@ from nextscale.pipelines.tools.reports.contact_sheets import (
     PICK_ORDER,
     Choice,
     Preview,
+    large_document,
     large_images,
     large_videos,
     previews,
@@ -452,17 +453,22 @@ class Explorer:
         )
         images: list[str] = []
         videos: list[str] = []
+        texts: Sequence[str] = ()
         for row in rows:
             if recipe.modality.is_image:
                 images += large_images(row)
             elif recipe.modality.example == "clip":
                 videos += large_videos(row)
+            else:
+                [source] = (source for source in recipe.sources if source.name == row["source"])
+                texts, images = large_document(source, row)
         has_frames = recipe.modality.example == "clip"
         return {
             "lines": lines,
             "verdict": self._describe_verdict(sample_id),
             "images": images,
             "videos": videos,
+            "texts": texts,
             "strip": find_strip(self._largest_con, recipe, sample_id) if has_frames else None,
         }
 

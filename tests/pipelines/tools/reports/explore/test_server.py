@@ -18,9 +18,11 @@ import nextscale
 from nextscale.infra.schema import sample_id
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
+from nextscale.pipelines.summary import counts, subset
 from nextscale.pipelines.tools.reports.explore.server import Snapshots, create_server
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.clips import write_clip
+from tests.pipelines import mixture_datasets
 from tests.pipelines.modality_files import add_image, write_recipe
 from tests.pipelines.stages.recaption.example_captions import packed_texts
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
@@ -370,6 +372,56 @@ def test_the_pages_follow_the_decisions_of_a_person(page, dataset):
 
     nextscale.run(replace(dataset.recipe, pack=replace(dataset.recipe.pack, outdated="remove")))
     assert "is outdated" not in Path(write_report(dataset.recipe)).read_text()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["edits", "pages"])
+def test_an_edit_or_a_page_is_shown_whole_and_can_be_dropped(page, name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path(name).mkdir()
+    getattr(mixture_datasets, f"write_{name}")([(1, 2), (3, 4), (5, 6)])
+    scores = [{"name": "images", "operators": [{"use": "web_images", "min_side": 64}]}]
+    sections = {"scores": scores} if name == "pages" else {}
+    dataset = nextscale.open(mixture_datasets.write_recipe(name, tokenizer="nextscale", **sections))
+    dataset.curate()
+    with serve(dataset.recipe) as address:
+        page.goto(address)
+        tile = page.locator("#grid figure").first
+        dropped = tile.get_attribute("data-id")
+        expect(tile.locator("img")).to_be_visible()
+        tile.press("d")
+        expect(tile).to_have_attribute("data-keep", "false")
+
+        dataset.curate()
+        page.reload()
+        page.locator(f"figure[data-id='{dropped}'] a.history").click()
+        expect(page.locator("#verdict")).to_contain_text("override")
+        # An edit has a third image, which shows its change.
+        assert page.locator("main > img").count() == {"edits": 3, "pages": 2}[name]
+        assert page.locator("#texts p").count() == {"edits": 0, "pages": 2}[name]
+    rejected = "SELECT sample_id FROM results WHERE status = 'rejected'"
+    assert query(dataset.recipe, rejected) == [(dropped,)]
+
+
+@pytest.mark.integration
+def test_a_large_dataset_says_that_it_shows_a_subset(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 10)
+    monkeypatch.setattr(subset, "SUBSET_ROWS", 10)
+    add_shapes(range(40))
+    recipe = curate_scenes(scores=SCORES)
+    with serve(recipe) as address:
+        page.goto(address)
+        expect(page.locator("body")).to_contain_text("subset")
+        assert 0 < page.locator("#grid figure").count() < 40
+        tile = page.locator("#grid figure").first
+        dropped = tile.get_attribute("data-id")
+        tile.press("d")
+        expect(tile).to_have_attribute("data-keep", "false")
+
+        curate(recipe)
+        page.reload()
+        expect(page.locator(f"figure[data-id='{dropped}']")).to_contain_text("rejected: override")
 
 
 @pytest.mark.integration
