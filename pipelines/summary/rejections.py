@@ -390,6 +390,9 @@ def _looser_limits(rule: Rule) -> list[str]:
     if "checks" in rule.expression:
         return []
     limited = [threshold for threshold in thresholds(rule) if threshold.sides]
+    [condition] = parse(rule.expression)["node"]["select_list"]
+    if condition["type"] == "CONJUNCTION_AND" and len(limited) < len(thresholds(rule)):
+        return []  # The samples may fail a part without a limit, such as `language = 'en'`.
     changes = []
     for threshold in limited:
         for side in threshold.sides:
@@ -536,7 +539,8 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
                     "WHERE sample_id = ?"
                 )
                 [(key, message)] = con.execute(sql, [sample_id]).fetchall()
-                is_typable = key.isprintable() and not key.startswith("-")
+                # A command would take the others for an option or a setting.
+                is_typable = key.isprintable() and not key.startswith("-") and "=" not in key
                 return key if is_typable else sample_id, message
     return None
 

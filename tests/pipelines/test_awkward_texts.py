@@ -83,6 +83,9 @@ def test_all_outputs_show_the_texts_as_texts():
     escaped = {"=1+1": "'=1+1", "-flag": "'-flag", "'@quoted": "''@quoted"}
     expected = [escaped.get(text, text) for text in TEXTS]
     assert sorted(rows) == sorted([text, text, "-1.5"] for text in expected)
+    joined = "SELECT count(*) AS count FROM saved JOIN results USING (key)"
+    command("sql", recipe, joined, "--table", "saved=rows.csv", "-o", "count.csv")
+    assert Path("count.csv").read_text().split()[-1] == str(len(TEXTS))
     command("sql", recipe, query, "--format", "json", "-o", "rows.jsonl")
     keys = [json.loads(line)["key"] for line in Path("rows.jsonl").read_text().splitlines()]
     assert sorted(keys) == sorted(TEXTS)
@@ -100,7 +103,7 @@ def test_the_keys_of_a_query_name_their_samples_again():
     assert select("SELECT key FROM results WHERE status = 'kept'") == ["plain"]
 
 
-@pytest.mark.parametrize("text", TEXTS[:5])
+@pytest.mark.parametrize("text", [*TEXTS[:5], "workspace=x"])
 def test_the_printed_command_explains_the_sample(text):
     save_image(f"pool/{text}.png", 0, caption="Random colours.")
     recipe = save_recipe("pool", decide={"rules": [{"name": "none", "keep": "width > 1000"}]})

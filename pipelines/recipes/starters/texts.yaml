@@ -15,6 +15,7 @@ duplicates: {near_text: {threshold: 0.8}}                      # Finds similar a
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
     - {name: english, keep: "language = 'en' AND language_score > 0.5"}
+    # For languages without spaces, such as Chinese, count `num_chars` instead of words.
     - {name: words, keep: "num_words BETWEEN 50 AND 100000"}   # This and the next follow Gopher.
     - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
     - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}

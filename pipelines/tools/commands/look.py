@@ -284,7 +284,8 @@ def sql(
         RowFormat | None,
         option(
             "Format of the result, where json means one object per line (default: from the "
-            "extension of --output, or else table)."
+            "extension of --output, or else table). In csv, a text that starts like a formula gets "
+            "an apostrophe."
         ),
     ] = None,
 ) -> None:

@@ -142,8 +142,8 @@ def print_lines(lines: Iterable[object]) -> None:
 
 def print_next(command: str, *arguments: object, overrides: Sequence[str] | None = None) -> None:
     """Suggest the next command. It goes to stderr, because programs may parse stdout."""
-    # A loss is accepted for one command.
-    settings = (item for item in overrides or () if not item.startswith("max_lost="))
+    for_one_command = ("max_lost=", "pack.mode=rebuild")
+    settings = (item for item in overrides or () if not item.startswith(for_one_command))
     words = [*command.split(), *map(str, arguments), *settings]
     sys.stdout.flush()
     print(f"Next: nextscale {shlex.join(words)}", file=sys.stderr)

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from nextscale.infra.cards import markdown_row
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.plain_text import escape_cell_sql
+from nextscale.infra.plain_text import escape_cell_sql, unescape_cell
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.sql.scope import Scope
@@ -128,7 +128,16 @@ def _read_table(path: str) -> pa.Table:
         return pa.table({"text": pa.array(lines, pa.string())})
     pattern = glob.escape(path) if os.path.exists(path) else path
     # This needs a separate connection, because that of the query can only read the workspace.
-    return duckdb.connect().sql(f"FROM {literal(pattern)}").to_arrow_table()
+    rows = duckdb.connect().sql(f"FROM {literal(pattern)}").to_arrow_table()
+    if not path.lower().endswith(".csv"):
+        return rows
+    columns = [
+        pa.array([cell and unescape_cell(cell) for cell in column.to_pylist()], column.type)
+        if pa.types.is_string(column.type)
+        else column
+        for column in rows.columns
+    ]
+    return pa.table(columns, rows.schema)
 
 
 def _show_all(rows: duckdb.DuckDBPyRelation) -> None:

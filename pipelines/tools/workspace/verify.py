@@ -157,7 +157,7 @@ def verify_packs(
         if checked["documents"]:
             print(f"  {checked['documents']:,} packed documents are equal to their tokens")
         else:
-            print("  the documents were not compared with their tokens, which have changed since")
+            print("  the packs were updated in place, so their documents were not compared")
         return 0
 
     print(f"{phase.table}: {len(shown) + num_hidden:,} errors")

@@ -28,6 +28,7 @@ def keep(condition: str) -> Decide:
     [
         ({"decide": keep("width > 9000")}, ["rejected: mine", "change the rule `width > 9000`"]),
         ({"decide": keep("width > 560")}, ["%): mine. To keep more, lower its threshold 560"]),
+        ({"decide": keep("format = 'GIF' AND width > 1")}, ["%): mine\n"]),
         ({"decide": keep("600 > width")}, ["%): mine. To keep more, raise its threshold 600"]),
         (
             {"decide": keep("(metadata->>'clip')::DOUBLE > 0.3")},

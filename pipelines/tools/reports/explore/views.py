@@ -18,7 +18,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import OVERRIDE, digest
+from nextscale.infra.schema import FORGOTTEN, OVERRIDE, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.tables import forgotten, leases
@@ -504,6 +504,8 @@ class Explorer:
             check_caption(self.recipe, caption)
         storage = self.recipe.storage
         query = "SELECT sample_id FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
+        if name == OVERRIDE and any(values.values()):
+            query += f" AND reason IS DISTINCT FROM '{FORGOTTEN}'"
         with leases.use_workspace(storage):
             known = {id_ for (id_,) in self._largest_con.execute(query, [list(values)]).fetchall()}
             known -= forgotten.find(storage, known)

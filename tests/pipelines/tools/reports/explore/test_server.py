@@ -4,7 +4,7 @@ import shutil
 import threading
 import urllib.error
 import urllib.request
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -15,15 +15,18 @@ import yaml
 from playwright.sync_api import expect, sync_playwright
 
 import nextscale
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import sample_id
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary import counts, subset
 from nextscale.pipelines.tools.reports.explore.server import Snapshots, create_server
+from nextscale.pipelines.tools.reports.explore.views import Explorer
 from nextscale.pipelines.tools.reports.report import write_report
 from tests.clips import write_clip
 from tests.pipelines import mixture_datasets
 from tests.pipelines.modality_files import add_image, write_recipe
+from tests.pipelines.projects import command
 from tests.pipelines.stages.recaption.example_captions import packed_texts
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
 
@@ -299,6 +302,14 @@ def dataset(tmp_path, monkeypatch):
     dataset = nextscale.open(write_recipe("image", decide=decide, documents={"level": 64}))
     dataset.pack()
     return dataset
+
+
+def test_a_forgotten_sample_cannot_be_kept(dataset):
+    command("forget", "d.yaml", "--where", "key = 'b.png'", "--yes")
+    dataset.curate()
+    [(id_,)] = query(dataset.recipe, "SELECT sample_id FROM results WHERE reason = 'forgotten'")
+    with closing(Explorer(dataset.recipe)) as explorer, pytest.raises(ConfigError):
+        explorer.save("override", {id_: True})
 
 
 def tile_of(page, name):
