@@ -69,8 +69,11 @@ class Interleaved(JsonRows):
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         """Return the texts and those of the first images that can be read, for a preview."""
-        parts = [part for part in web_page.parse(row["bytes"]) if part.text]
-        texts = [f"{part.role}: {part.text}" if part.role else part.text for part in parts]
+        texts = [
+            f"{part.role}: {part.text}" if part.role else part.text
+            for part in web_page.parse(row["bytes"])
+            if part.text
+        ]
         location = pa.Table.from_pylist([{"uri": row["uri"], "downloads": row.get("downloads")}])
         wanted = wanted_names(row["bytes"], _PREVIEW_IMAGES)
         [files] = read_page_images(source, location, [wanted]).to_pylist()
