@@ -288,6 +288,15 @@ def test_a_dropped_image_moves_no_cut_off_if_a_rule_hides_its_copy(tmp_path):
     compare(tmp_path, history, [("early rules",)])
 
 
+def test_a_drop_reaches_the_copies_of_an_image_that_an_early_rule_rejects(tmp_path):
+    languages = {"first": ("en", "fr"), "second": ("en",)}
+    hold_out = dict.fromkeys(DATASETS, 0.0)
+    # The contents 14 and 15 show one picture, and no recipe asks for the language of 15.
+    history = [Night(list(range(8, 20)), languages, 0, hold_out, ["0/15.png,drop"])]
+    [night], _ = replay(tmp_path / "project", history)
+    assert [row[3] for row in night["decisions"]].count("override") == 2
+
+
 def test_copies_in_two_datasets_stay_on_one_side_of_the_split_as_the_source_grows(tmp_path):
     """Each picture has a copy in both datasets, and an early rule hides the other dataset's."""
     languages = {"first": ("en", "fr"), "second": ("de", "it")}

@@ -57,6 +57,11 @@ def test_status_only_lacks_the_copies_of_dropped_images_before_the_first_run(rec
     states = status(nextscale.load_recipe(f"{recipe}.yaml"))
     outdated = {state.table for state in states if state.state != "done"}
     expected = {f"dropped/{recipe}"} if recipe in ("photos", "reviewed") else set()
+    if recipe == "reviewed":  # Its early rule may have skipped a dropped image.
+        expected |= {"scores/reviewed/hashes", "scores/reviewed/model", "decisions/reviewed"}
+        expected |= {"duplicates/reviewed/exact", "duplicates/reviewed/perceptual"}
+        expected |= {"captions/reviewed", "documents/reviewed", "tokens/reviewed-64"}
+        expected |= {"packs/reviewed-64"}
     if recipe == "clips":  # Version 13 of `FrameSelection` selects the frames again.
         expected = {"frames/clips-64", "captions/clips", "documents/clips", "tokens/clips-64"}
     assert {table for table in outdated if not table.startswith("train")} == expected

@@ -2,6 +2,7 @@
 
     reader                 asks for
     the decisions          the samples that no rule has rejected so far
+    the drops              the dropped samples, in the groups up to the one with their hashes
     the validation split   all samples, in the groups up to the last one that duplicates compare
 
 Duplicates ask for the same as the split if a rejected sample can decide about a kept one. A
@@ -12,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import takewhile
 
+from nextscale.infra.schema import OVERRIDE
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.image.perceptual_hash import PerceptualHash
@@ -74,10 +76,18 @@ def gate_sql(recipe: Recipe, source: Source, group: ScoreGroup | None) -> str | 
     if source.reference:  # All of its samples must be compared.
         return None
     may_be_kept = may_keep_sql(skipping_rules(recipe, group))
+    if may_be_kept and _identifies_images(recipe, group) and list_drops(recipe):
+        may_be_kept += f" OR {OVERRIDE} = 'drop'"
     stated = group.gate if group and group.gate != RULES_GATE else None
     if stated and may_be_kept:
         return f"({stated}\n) AND ({may_be_kept})"
     return stated or may_be_kept
+
+
+def _identifies_images(recipe: Recipe, group: ScoreGroup | None) -> bool:
+    """Return whether a group has the hashes by which copies are found, or precedes such a group."""
+    position = recipe.scores.index(group) if group else 0
+    return position == 0 or any("phash" in item.names for item in score_schemas(recipe)[position:])
 
 
 def skipping_rules(recipe: Recipe, group: ScoreGroup | None) -> tuple[Rule, ...]:
