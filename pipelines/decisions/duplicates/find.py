@@ -372,7 +372,9 @@ class DuplicatesPhase(Table):
         parts = []
         for origin, (contents, details) in versions.items():
             file, old_contents, old_details = stored_parts.pop(origin, ("", "", ""))
-            parts.append(KnownPart(file, contents == old_contents, details == old_details))
+            # A sample may return after a takedown, and its scores then have their old version.
+            has_same_contents = contents == old_contents and records.LACKS_ROWS not in old.metadata
+            parts.append(KnownPart(file, has_same_contents, details == old_details))
         removed = tuple(sorted(file for file, *_ in stored_parts.values()))
         generation = stored_index["generation"] + 1
         centroids = stored_index["centroids"]
