@@ -32,6 +32,7 @@ from skimage import data
 
 from nextscale.infra.cluster import session
 from nextscale.infra.image.pixels import decode, images_of, resize_crop
+from nextscale.infra.networks import devices
 from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.operators.operator import Operator
@@ -82,6 +83,10 @@ class Model(ImageModel):
 
     def load(self, device):
         return time.sleep
+
+    def infer(self, batch, inputs):
+        with patch.object(devices, "has_reserved_gpu", return_value=False):  # It is simulated.
+            return super().infer(batch, inputs)
 
     def score(self, network, inputs):
         started_s = time.time()

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import torch
 
+from nextscale.infra.networks import devices
 from nextscale.infra.store import storage
 from nextscale.operators.image import signature
 from nextscale.operators.models.image_features import ImageFeatures
@@ -38,6 +39,7 @@ def for_real_media() -> None:
     ImageFeatures._load = lambda _, is_text, *__: _encode_texts if is_text else _encode_pixels
     # The check would load the text tokenizer again for each set of prompts.
     ImageFeatures._load_checked = lambda encoder, *, is_text: encoder._load(is_text)
+    devices.has_reserved_gpu = lambda: False  # Ray's GPU does not exist.
     Flow.is_raft_on_cpu = False
     Flow._load_raft = lambda *_: lambda pairs: torch.zeros(len(pairs), *pairs.shape[2:4], 2)
     Latent.prepare = lambda _: None

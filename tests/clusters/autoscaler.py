@@ -5,6 +5,7 @@
 
 import json
 import os
+import subprocess
 import sys
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -123,7 +124,10 @@ def autoscaled_cluster(log: Path, idle_s, **max_nodes):
             "RAY_CLOUD_INSTANCE_ID": node_provider.FAKE_HEAD_NODE_ID,
             "RAY_OVERRIDE_NODE_ID_FOR_TESTING": node_provider.FAKE_HEAD_NODE_ID,
         }
-        command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block"]
+        ray = [sys.executable, "-m", "ray.scripts.scripts"]
+        # Unlike a local session, `ray start` does not create the token that it needs.
+        subprocess.run([*ray, "get-auth-token", "--generate"], check=True, capture_output=True)
+        command = [*ray, "start", "--head", "--block"]
         command += [f"--port={port}", "--num-cpus=0", f"--object-store-memory={STORE_BYTES}"]
         command += ["--include-dashboard=false", f"--autoscaling-config={folder}/cluster.json"]
         with log.open("w") as output:

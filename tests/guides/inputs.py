@@ -339,6 +339,7 @@ def write_packs(path: str, tree: Tree) -> None:
     """Pack the photographs as a mixture, because its packs can have any name."""
     workspace, _, name = path.partition("/packs/")
     recipe = {"workspace": workspace, "dataset": "photos", "documents": {"level": 64}}
+    recipe["sources"] = [{"name": "photos"} | SOURCES["image"]]  # as in `write_component`
     save_recipe("packed.yaml", complete(recipe | {"tokenize": {}}))
     component = {"name": "images", "recipe": "packed.yaml", "share": 1}
     mixture = {"kind": "mixture", "name": name, "workspace": workspace, "components": [component]}

@@ -141,7 +141,11 @@ def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe,
     hashes_by_pack_set = {name: set(hashes) for name, hashes in rows.fetchall()}
     assert hashes_by_pack_set["shapes-64"].isdisjoint(hashes_by_pack_set["shapes-64-validation"])
     # The fixture draws 6 images of each of 60 scenes, and copies have the same hash.
-    assert len(hashes_by_pack_set["shapes-64"] | hashes_by_pack_set["shapes-64-validation"]) == 360
+    packed = hashes_by_pack_set["shapes-64"] | hashes_by_pack_set["shapes-64-validation"]
+    related = nextscale.connect(recipe).sql(
+        "SELECT sha256 FROM held_out JOIN scores USING (sample_id) WHERE role = 'related'"
+    )
+    assert len(packed.union(*related.fetchall())) == 360
     # `hold_out=0.1` selects at random, so the size of the validation set is only roughly known.
     assert 25 < len(hashes_by_pack_set["shapes-64-validation"]) < 75
     for name in hashes_by_pack_set:

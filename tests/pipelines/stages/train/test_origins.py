@@ -89,7 +89,7 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
     [(run, pin)] = select("SELECT training_run, pin FROM training_runs")
 
     # Another split replaces the packs, and garbage is collected.
-    command("pack", web, "hold_out=0.5", "--yes")
+    command("pack", web, "hold_out=0.5", "max_lost=0.5", "--yes")
     command("workspace", "gc", web, "--days", 0)
 
     # The run resumes on its pinned packs.
