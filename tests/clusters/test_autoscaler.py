@@ -47,7 +47,7 @@ import os, sys, time
 from nextscale.infra.cluster import session
 from nextscale.pipelines.engine.tasks import parallel_map
 
-with session(sys.argv[1]):
+with session(sys.argv[1], wait_s=300):
     for _ in parallel_map(time.sleep, [(2,)] * 1000):
         if os.path.exists("continue"):
             break
