@@ -80,8 +80,9 @@ def test_long_texts_are_shortened(curated: Recipe) -> None:
 
 def text_excerpt(data: bytes, media: str = "text") -> str:
     source = Source(name="s", kind="jsonl", path="rows", media=media)
+    row = {"bytes": data, "uri": "rows/0.jsonl"}
     with VideoProcess() as videos:
-        return excerpt(source.modality.glimpse(source, {"bytes": data}, 160, videos).texts)
+        return excerpt(source.modality.glimpse(source, row, 160, videos).texts)
 
 
 def web_excerpt(data: bytes) -> str:
