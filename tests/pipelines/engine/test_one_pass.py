@@ -183,10 +183,9 @@ def test_a_full_run_reads_and_decodes_each_image_a_fixed_number_of_times(
     )
     assert nextscale.run(recipe).tables["tokens/d-64"] == len(WIDE)
     # Scoring reads each file once, including the truncated 99.png. Kept images are read once more
-    # later. A server adds two reads: one for the request, and one to find and check its answer.
-    # Finding an answer decodes nothing.
+    # later. A server adds one read for its request.
     scored = dict.fromkeys([*WIDTHS, 99], 1)
-    reads = scored | dict.fromkeys(WIDE, 4 if has_captioner else 2)
+    reads = scored | dict.fromkeys(WIDE, 3 if has_captioner else 2)
     decodes = scored | dict.fromkeys(WIDE, 3 if has_captioner else 2)
     # `counts` has the reads and the decodes of each image, which is named after its width.
     # Before the run, the check of the level reads the first image, but does not decode it.
