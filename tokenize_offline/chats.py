@@ -161,6 +161,8 @@ def check_framing(tokenizer: TextTokenizer, source: str) -> None:
         raise ConfigError(f"tokenize.operator.vocabulary is {source}: {problem}. Use another one")
 
     def compare(what: str, ids: list[int], expected: list[int]) -> None:
+        if expected[len(ids) :] == [tokenizer.end_of_text]:  # `add_end` appends it to a document.
+            expected = expected[:-1]
         for position, pair in enumerate(zip_longest(expected, ids)):
             if pair[0] != pair[1]:
                 theirs, ours = (
@@ -171,8 +173,6 @@ def check_framing(tokenizer: TextTokenizer, source: str) -> None:
 
     expected = original.encode(_TRIAL_TEXT)
     ids = [*tokenizer.begin_ids, *tokenizer.encode(_TRIAL_TEXT)]
-    if expected[-1:] == [tokenizer.end_of_text]:  # `add_end` appends it to every document.
-        ids.append(tokenizer.end_of_text)
     compare("its text", ids, expected)
 
     for id_, token in original.added_tokens_decoder.items():
@@ -198,8 +198,6 @@ def check_framing(tokenizer: TextTokenizer, source: str) -> None:
     else:
         turns = (f"{TURN_START}{m['role']}\n{m['content']}{TURN_END}\n" for m in _TRIAL_CHAT)
         expected = original.encode("".join(turns))
-    if expected[-1:] == [tokenizer.end_of_text]:
-        ids.append(tokenizer.end_of_text)
     compare("its chat", ids, expected)
 
 

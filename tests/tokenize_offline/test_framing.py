@@ -50,6 +50,15 @@ def test_a_text_has_the_ids_of_its_tokenizer(tmp_path, frame):
     assert operator.metadata.get("begin_ids") == ([BEGIN] if "<s>" in frame else None)
 
 
+def test_the_end_token_may_also_stand_for_unknown_words(tmp_path):
+    backend = Tokenizer(models.WordLevel({text.END_OF_TEXT: 0, "mill": 1}, text.END_OF_TEXT))
+    backend.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=backend).save_pretrained(tmp_path)
+    operator = ExtractCodes(vocabulary=str(tmp_path))
+    assert "begin_ids" not in operator.metadata
+    assert ids_of(tokenize(operator, [(None, "old mill")])[0]) == [0, 1, 0]
+
+
 def test_a_chat_has_the_ids_of_its_template(tmp_path):
     operator = ExtractCodes(vocabulary=save_vocabulary(tmp_path, template="<s>" + CHATML))
     chat = [("user", "Where?"), ("assistant", "Here.")]
