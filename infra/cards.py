@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
+from nextscale.infra.plain_text import for_terminal, one_line
+
 CARD = "README.md"
 URL_SECRETS = re.compile(r"(?<=://)[^/?#]*@|\?(?=.*(sig|token|credential|key)\w*=).*", re.I)
 """Matches the credentials in a URL, and the query string of a signed URL."""
@@ -54,5 +56,5 @@ def markdown_row(values: Sequence[object]) -> str:
         text = f"{value:,}" if isinstance(value, int) else str(value)
         escaped = _MARKUP.sub(lambda match: match["code"] or f"\\{match[0]}", text)
         escaped = escaped.replace("|", "\\|")
-        cells.append(" ".join(escaped.split()))
+        cells.append(for_terminal(one_line(escaped)))
     return "| " + " | ".join(cells) + " |"

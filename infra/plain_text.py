@@ -3,7 +3,7 @@
 import re
 
 # These are all control characters except tabs and line breaks, and those that reverse a text.
-_CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_CONTROLS = re.compile("[\\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 # Spreadsheets evaluate a cell that starts like this, even in quotes (OWASP, "CSV Injection").
 _FORMULA = r"'*[-=+@\t\r]"
 _ESCAPED_FORMULA = re.compile(f"'(?={_FORMULA})")
@@ -12,6 +12,11 @@ _ESCAPED_FORMULA = re.compile(f"'(?={_FORMULA})")
 def for_terminal(message: object) -> str:
     """Return a message with U+FFFD instead of its control characters."""
     return _CONTROLS.sub("\ufffd", str(message))
+
+
+def for_terminal_sql(text: str) -> str:
+    """Return SQL that applies `for_terminal` to a text."""
+    return f"regexp_replace({text}, $${_CONTROLS.pattern}$$, '\ufffd', 'g')"
 
 
 def one_line(value: object) -> str:

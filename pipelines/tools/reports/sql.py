@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import datetime
-from itertools import chain, takewhile
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO
 
@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from nextscale.infra.cards import markdown_row
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.plain_text import escape_cell_sql, unescape_cell
+from nextscale.infra.plain_text import escape_cell_sql, for_terminal_sql, unescape_cell
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.sql.scope import Scope
@@ -33,7 +33,8 @@ SUFFIXES = {
     ".md": "markdown",
     ".parquet": "parquet",
 }
-_BOX_ROWS = 9_000
+_BOX_ROWS = 10_000
+_BATCH_ROWS = 1_000
 _BOX_WIDTH = 10_000
 MEMORY_FRACTION = 0.5  # A query may use this fraction of the machine's memory.
 NUMBERS = frozenset(
@@ -142,15 +143,20 @@ def _read_table(path: str) -> pa.Table:
 
 def _show_all(rows: duckdb.DuckDBPyRelation) -> None:
     """Print all rows and columns. DuckDB draws at most 10,000 rows, so there may be many boxes."""
-    reader = rows.to_arrow_reader(_BOX_ROWS)
+    reader = rows.to_arrow_reader(_BATCH_ROWS)
     file = getattr(sys.stdout, "buffer", io.BytesIO())  # A notebook's output has none.
-    batches = takewhile(lambda _: not has_lost_reader(file), reader)
-    first = next(batches, None)
-    if first is None:
-        duckdb.from_arrow(reader.schema.empty_table()).show()
-        return
-    for batch in chain([first], batches):
-        duckdb.from_arrow(batch).show(max_rows=_BOX_ROWS, max_width=_BOX_WIDTH)
+    box = reader.schema.empty_table()
+    # Batches may be short, as each branch of a UNION ends one.
+    for batch in takewhile(lambda _: not has_lost_reader(file), reader):
+        if len(box) + len(batch) >= _BOX_ROWS:
+            _show_box(box)
+            box = reader.schema.empty_table()
+        box = pa.concat_tables([box, pa.Table.from_batches([batch])])
+    _show_box(box)
+
+
+def _show_box(rows: pa.Table) -> None:
+    duckdb.from_arrow(rows).show(max_rows=_BOX_ROWS, max_width=_BOX_WIDTH)
 
 
 def save_rows(rows: duckdb.DuckDBPyRelation, output: str | None, format_: str) -> None:
@@ -177,6 +183,8 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
                 columns.append(f"#{position}")
             else:
                 cell = escape_cell_sql(f"#{position}::VARCHAR")
+                if file.isatty():
+                    cell = for_terminal_sql(cell)
                 columns.append(f"{cell} AS {quote(name)}")
         rows = rows.project(", ".join(columns))
     elif format_ == "markdown":
