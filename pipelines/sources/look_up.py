@@ -27,15 +27,19 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
 
     Returns:
         The samples, with the caption in ``shown`` and the author and licence in ``credit``. Both
-        are truncated, because metadata may contain texts of any length.
+        are truncated, because metadata may contain texts of any length. If the dataset has
+        discarded the caption, ``failed_checks`` has the reasons.
     """
     views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
     text = "s.caption"
+    checks = "NULL"
     join = ""
     parameters: dict[str, object] = {"ids": list(ids)}
     if "captions" in views:
         parameters["dataset"] = dataset
-        text = "coalesce(c.text, s.caption)"
+        is_discarded = "c.text IS NULL AND len(c.checks) > 0"
+        text = f"if({is_discarded}, NULL, coalesce(c.text, s.caption))"
+        checks = f"if({is_discarded}, array_to_string(c.checks, ', '), NULL)"
         join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
 
     error = "s.error"
@@ -59,6 +63,7 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
     metadata = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
     sql = (
         f"SELECT {columns}, {error} AS error, {metadata}, substr({text}, 1, 1000) AS shown, "
+        f"{checks}::VARCHAR AS failed_checks, "
         f"concat_ws(', ', {first_of(CREDIT_KEYS)}, {first_of(LICENCE_KEYS)}) AS credit "
         f"FROM samples AS s {join} WHERE s.sample_id IN (SELECT unnest($ids::VARCHAR[]))"
     )

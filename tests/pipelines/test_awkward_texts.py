@@ -1,15 +1,18 @@
 """Names and captions stay text in the terminal, in commands, in pages, in cards and in CSV."""
 
 import csv
+import io
 import json
 import re
 import shlex
 from html.parser import HTMLParser
 from pathlib import Path
 
+import duckdb
 import pytest
 from markdown_it import MarkdownIt
 
+from nextscale.pipelines.tools.reports.sql import write_rows
 from tests.pipelines.projects import command, save_image, save_recipe, save_rows, select
 
 TEXTS = [
@@ -75,6 +78,7 @@ def test_all_outputs_show_the_texts_as_texts():
     command("export", recipe, "-o", "export")
     command("sql", recipe, query, "-o", "rows.md")
     for card in Path().rglob("*.md"):
+        check_terminal(card.read_text())
         check_page(MarkdownIt().enable("table").render(card.read_text()))
 
     command("sql", recipe, query, "-o", "rows.csv")
@@ -89,6 +93,35 @@ def test_all_outputs_show_the_texts_as_texts():
     command("sql", recipe, query, "--format", "json", "-o", "rows.jsonl")
     keys = [json.loads(line)["key"] for line in Path("rows.jsonl").read_text().splitlines()]
     assert sorted(keys) == sorted(TEXTS)
+
+
+def test_csv_in_a_terminal_has_no_control_characters():
+    terminal = io.BytesIO()
+    terminal.isatty = lambda: True
+    write_rows(duckdb.sql("SELECT unnest(?) AS text", params=[TEXTS]), terminal, "csv")
+    assert '"\ufffd[2J\ufffd]0;title\ufffd"' in terminal.getvalue().decode()
+    assert "gnp.\ufffdexe" in terminal.getvalue().decode()
+
+
+def test_a_pipe_gets_one_table_with_all_rows():
+    recipe = write_source(["plain"])
+    command("curate", recipe)
+    output = command("sql", recipe, "FROM range(15) UNION ALL FROM range(15, 21)")
+    assert output.count("┌") == 1
+    output = command("sql", recipe, "SELECT 'row ' || range FROM range(25_000)")
+    assert re.findall(r"row (\d+)", output) == [str(number) for number in range(25_000)]
+
+
+def test_the_report_shows_no_caption_that_the_dataset_has_discarded():
+    save_image("pool/0.png", 0, caption="<img src=x> a cup <b>bold</b>")
+    save_image("pool/1.png", 1, caption="Random colours.")
+    recipe = save_recipe("pool", documents={"level": 64, "allow_no_text": True})
+    command("curate", recipe)
+    command("report", recipe, "-o", "report.html")
+    page = Path("report.html").read_text()
+    assert "(no caption: it fails `markup`)" in page
+    assert "a cup" not in page
+    assert "Random colours." in page
 
 
 def test_the_keys_of_a_query_name_their_samples_again():

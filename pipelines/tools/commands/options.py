@@ -142,7 +142,7 @@ def print_lines(lines: Iterable[object]) -> None:
 
 def print_next(command: str, *arguments: object, overrides: Sequence[str] | None = None) -> None:
     """Suggest the next command. It goes to stderr, because programs may parse stdout."""
-    for_one_command = ("max_lost=", "pack.mode=rebuild")
+    for_one_command = ("max_lost=", "pack.mode=rebuild", "pack.outdated=remove")
     settings = (item for item in overrides or () if not item.startswith(for_one_command))
     words = [*command.split(), *map(str, arguments), *settings]
     sys.stdout.flush()

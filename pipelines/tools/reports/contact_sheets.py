@@ -134,6 +134,8 @@ def read_samples(
 def _preview(process: VideoProcess, source: Source, row: dict[str, Any], *, play: bool) -> Preview:
     """Decode a sample to a thumbnail or a text excerpt. A failure becomes the `problem` field."""
     preview = Preview(row["key"], caption=row["shown"] or "", credit=row["credit"])
+    if row["failed_checks"]:
+        preview = replace(preview, caption=f"(no caption: it fails `{row['failed_checks']}`)")
     if row["error"] is not None:
         return replace(preview, problem=f"{row['error']['stage']}:{row['error']['type']}")
 

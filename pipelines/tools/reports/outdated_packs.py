@@ -13,9 +13,9 @@ def describe_outdated(storage: Storage, dataset: str, packs: TableRecord) -> str
     """Return why packs with tokens of a dataset are outdated, or "" if they are not."""
     num_rejected = _count_rejected(storage, dataset, packs)
     if num_rejected:
-        return f"they contain {count_of(num_rejected, 'samples')} that the dataset no longer keeps"
+        return f"it has {count_of(num_rejected, 'samples')} that the dataset no longer keeps"
     if packs.metadata.get("num_outdated"):
-        return f"they contain {count_of(packs.metadata['num_outdated'], 'outdated documents')}"
+        return f"it has {count_of(packs.metadata['num_outdated'], 'outdated documents')}"
 
     table = Tables.DOCUMENTS.of(dataset)
     for name in filter(Tables.TOKENS.includes, packs.inputs):

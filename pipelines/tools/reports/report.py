@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import duckdb
 
-from nextscale.infra.schema import FORGOTTEN, LEFT_OUT
+from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, OVERRIDE
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import is_rejection
@@ -177,6 +177,7 @@ def _sections(
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.has_images else None
 
     def show(choices: list[Choice], *, play: bool = False) -> list[Preview]:
+        choices = _mark_overrides(examples, dataset, choices)
         return previews(
             examples, recipe.sources, dataset, choices, recipe.blocklist, play=play, process=process
         )
@@ -252,6 +253,22 @@ def _sections(
         "mixes": sections.mix_sections(storage, funnel.packs_of(storage, dataset)),
         "job": stored_nodes(recipe),
     }
+
+
+def _mark_overrides(
+    con: duckdb.DuckDBPyConnection, dataset: str, choices: list[Choice]
+) -> list[Choice]:
+    """Add a note to the samples that a person has kept, because they may fail a rule."""
+    rows = con.execute(
+        "SELECT sample_id FROM decisions WHERE dataset = ? AND status = 'kept' AND reason = ? "
+        "AND sample_id IN (SELECT unnest(?::VARCHAR[]))",
+        [dataset, OVERRIDE, [choice.sample_id for choice in choices]],
+    ).fetchall()
+    kept_ids = {sample_id for (sample_id,) in rows}
+    return [
+        Choice(sample_id, f"{note} kept by hand".strip() if sample_id in kept_ids else note)
+        for sample_id, note in choices
+    ]
 
 
 def _show_any(recipe: Recipe, choices: list[Choice]) -> list[Preview]:

@@ -9,6 +9,7 @@ const editor = document.getElementById("editor");
 const BUTTONS = { k: ".keep", d: ".drop", e: ".edit" };
 const ANSWERS = { y: true, n: false };
 const STOPPED = "explore has stopped. Start it again, and open the new address that it prints";
+const NO_LABEL = "this sample has no label to undo. To undo k or d, press that key again";
 // Changes are chained, so that each one sees the result of the one before it.
 let queue = Promise.resolve();
 let numPending = 0;
@@ -107,7 +108,10 @@ function label(tile, key) {
     undone.tile.focus();
     enqueue(() => saveLabel([undone.tile], undone.before));
   } else if (key === "u") {
-    enqueue(() => saveLabel([tile], null));
+    enqueue(() => {
+      if (tile.dataset.label === "null") throw new Error(NO_LABEL);
+      return saveLabel([tile], null);
+    });
   } else {
     const answer = { tile };
     enqueue(() => {

@@ -305,7 +305,7 @@ def _count_unread(recipe: Recipe) -> int:
 
 def _print_plan(storage: Storage, removal: Removal, places: Places, exports: list[Storage]) -> None:
     """Print the samples of a takedown, where they are, and what it cannot reach."""
-    print(f"{len(removal.samples):,} samples")
+    print(count_of(len(removal.samples), "samples"))
     for name in sorted(removal.identical - removal.returning):
         print(f"  includes the duplicate {name}")
     for name in sorted(removal.changed):

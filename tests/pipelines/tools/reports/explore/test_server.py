@@ -151,8 +151,9 @@ def test_conditions_and_histograms_filter_the_grid(page, address, recipe):
             names.add(rule["name"])
     assert len(names) == 4
 
-    page.goto(f"{address}?order=width+desc")
-    assert widths[page.locator("figure").first.get_attribute("data-id")] == max(widths.values())
+    for order in ("width+desc", "width+DESC+NULLS+LAST"):
+        page.goto(f"{address}?order={order}")
+        assert widths[page.locator("figure").first.get_attribute("data-id")] == max(widths.values())
     page.click("#facet-status >> text=rejected")
     assert [(total(page),)] == query(recipe, "SELECT count(*) FROM results WHERE reason = 'red'")
     for chart in page.locator("aside svg").all():
@@ -347,6 +348,9 @@ def test_keys_only_change_the_sample_that_the_user_sees(page, address):
         page.keyboard.press("u")
         expect(tile).to_have_attribute("data-label", "null")
 
+    page.keyboard.press("u")
+    expect(page.locator("#status")).to_contain_text("no label to undo")
+
     page.evaluate("window.scrollTo(0, 0)")
     page.keyboard.press("d")
     expect(page.locator("figure").first).to_be_focused()
@@ -379,6 +383,8 @@ def test_the_pages_follow_the_decisions_of_a_person(page, dataset):
     sheets = page.locator("#samples ~ details.card")
     assert sheets.locator("h3").all_inner_texts() == ["kept", "rejected: override"]
     assert sheets.nth(1).locator(".key").all_text_contents() == ["b.png"]
+    marked = sheets.first.locator("figure", has_text="kept by hand")
+    assert sorted(marked.locator(".key").all_text_contents()) == ["a.png", "c.png"]
     expect(page.locator(".outdated")).to_contain_text("1 sample that the dataset no longer keeps")
 
     nextscale.run(replace(dataset.recipe, pack=replace(dataset.recipe.pack, outdated="remove")))
