@@ -102,7 +102,8 @@ def prepare_data() -> None:
             options = "--by", "metadata->>'original'", "--inputs", "1", "--outputs", "1"
             run_command("edits", "find-subjects", "photos.yaml", *options, "--output", found)
         for stage in STAGES:
-            run_command("pack", f"mixture_{stage}.yaml")
+            # The frames of clips differ between levels, so the VLM is asked about them again.
+            run_command("pack", f"mixture_{stage}.yaml", "--yes")
         # Reinforcement learning takes its prompts from all documents, and mixtures only build some.
         run_command("curate", "photos.yaml")
 
