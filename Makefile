@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 BIN := .venv/bin
 READY := .venv/.ready
 INSTALL := $(BIN)/pip install --disable-pip-version-check --constraint constraints.txt
@@ -25,7 +25,7 @@ help:  ## list the targets
 
 setup: $(READY)  ## make .venv with everything, at the versions of constraints.txt
 
-SYSTEM_PROBLEM = $(shell $(PYTHON) -I infra/system_check.py 2>/dev/null || echo '$(PYTHON) is missing or too old: install Python 3.11 to 3.14, or name it with `make setup PYTHON=...`')
+SYSTEM_PROBLEM = $(shell $(PYTHON) -I infra/system_check.py 2>/dev/null || echo '$(PYTHON) is missing or too old: install Python 3.14, or name it with `make setup PYTHON=...`')
 $(BIN)/pip:
 	$(if $(SYSTEM_PROBLEM),$(error $(SYSTEM_PROBLEM)))
 	$(PYTHON) -m venv .venv

@@ -69,7 +69,7 @@ class _Loader(yaml.SafeLoader):
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             return super().construct_object(node, deep)
-        except (ValueError, KeyError, AttributeError):  # For example, 2024-13-01 looks like a date.
+        except ValueError, KeyError, AttributeError:  # For example, 2024-13-01 looks like a date.
             problem = f"{node.value!r:.200} is not a valid {node.tag.rpartition(':')[2]}"
             line_number = node.start_mark.line + 1
             raise yaml.YAMLError(f"line {line_number}: {problem}: put it in quotes") from None

@@ -79,7 +79,7 @@ def _read_source(module: ModuleType, value: Any) -> str | None:
             with tokenize.open(path) as file:  # `inspect` may return a cached text.
                 return file.read()
         return inspect.getsource(module)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return None
 
 
@@ -177,7 +177,7 @@ def _has_outdated_bytecode(module: ModuleType) -> bool:
     try:
         with open(cached, "rb") as file:
             flags, modified_s, size = struct.unpack("<4xIII", file.read(16))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     status = os.stat(str(module.__file__))
     if flags:

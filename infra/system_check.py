@@ -12,8 +12,7 @@ import subprocess
 import sys
 import sysconfig
 
-# Ray, PyTorch and ONNX Runtime only publish wheels for these versions.
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSION = "3.14"  # Ray and ONNX Runtime publish no wheels for later versions.
 MIN_GLIBC = "2.28"
 MIN_MACOS = "14.0"
 WINDOWS_PROBLEM = "Windows is not supported: run `wsl --install`, and install nextscale in WSL 2"
@@ -55,11 +54,10 @@ def _is_older(version: str, minimum: str) -> bool:
 def find_python_problem() -> str:
     """Return why this Python cannot create the virtual environment, or an empty string."""
     version = ".".join(platform.python_version_tuple()[:2])
-    if version not in PYTHON_VERSIONS:
-        newest = PYTHON_VERSIONS[-1]
+    if version != PYTHON_VERSION:
         return (
-            f"{sys.executable} is Python {version}: install one of {PYTHON_VERSIONS[0]} to "
-            f"{newest}, and name it, as in `make setup PYTHON=python{newest}`"
+            f"{sys.executable} is Python {version}: install Python {PYTHON_VERSION}, and name it, "
+            f"as in `make setup PYTHON=python{PYTHON_VERSION}`"
         )
     if importlib.util.find_spec("ensurepip") is None:
         return f"{sys.executable} cannot create virtual environments: {_advise_build_tools()}"

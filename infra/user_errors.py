@@ -52,7 +52,6 @@ INCLUDED = {
     "diffusion": "lab",
 }
 EXTRA_OF = {package: extra for extra, names in EXTRAS.items() for package in names.split()}
-EXTRA_OF["backports"] = "query"  # It is only needed before Python 3.14.
 
 # Users can fix these I/O errors. Other file errors may be our bugs, and keep their traceback.
 ACCESS_ERRORS = (PermissionError, ConnectionError, TimeoutError)

@@ -156,7 +156,7 @@ def _parse_number(metadata: str | None, key: str) -> float | None:
 
     try:
         number = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return number if math.isfinite(number) else None
 

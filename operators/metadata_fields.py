@@ -16,7 +16,7 @@ def parse_metadata(text: str | None) -> Any:
     """Return the decoded metadata of a sample, or None if it is empty or not JSON."""
     try:
         return json.loads(text or "null")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -334,8 +334,7 @@ def _to_npy(array: NDArray[np.integer], dtype: np.dtype[Any]) -> bytes:
 def _read_npy(data: Any, name: str, dtypes: Mapping[bytes, np.dtype[Any]]) -> NDArray[Any]:
     """Return a view of the flat array in an npy file.
 
-    This avoids `np.load`, which trusts the header. It also parses the header with ``ast``, which
-    is not thread-safe in Python 3.11.
+    This avoids `np.load`, which trusts the header.
 
     Args:
         data: The bytes of the file, or values that another loader has already decoded.

@@ -90,7 +90,7 @@ def num_rows(source: str = "") -> int:
     try:
         config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         return max(size, int(config.get_text_config().vocab_size))
-    except (OSError, ValueError):  # The folder contains a tokenizer without a model.
+    except OSError, ValueError:  # The folder contains a tokenizer without a model.
         return size
 
 

@@ -128,11 +128,13 @@ def _start_loader(stream: PackStream, num_workers: int, convert: Any) -> Iterato
         batch_size=None,
         num_workers=num_workers,
         collate_fn=convert,
+        # Python's default, a fork server, would import PyTorch again in each epoch.
+        multiprocessing_context="fork" if num_workers and can_tell_sender else None,
         worker_init_fn=_exit_at_sigterm_of_parent if can_tell_sender else None,
         generator=torch.Generator(),  # Otherwise, the loader draws from the global random state.
     )
 
-    # Workers inherit the signal mask, which protects them from the moment they start.
+    # Forked workers inherit the signal mask, which protects them from the moment they start.
     blocked = [signal.SIGTERM] if can_tell_sender else []
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
     try:

@@ -13,15 +13,11 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: truncate --size 0 constraints.txt
       - run: make setup && .venv/bin/pip freeze
       - run: make test test-integration

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pip wheel --no-deps --wheel-dir dist .
       - name: Check that the tag is the version of the package
         run: test -f "dist/nextscale-${GITHUB_REF_NAME#v}-py3-none-any.whl"

@@ -186,7 +186,7 @@ def memory_mib(clock: TreeClock) -> float:
     for process in clock.list_processes():
         try:
             total += process.memory_full_info().pss
-        except (psutil.NoSuchProcess, psutil.AccessDenied):
+        except psutil.NoSuchProcess, psutil.AccessDenied:
             continue
     return total / 2**20
 

@@ -55,5 +55,5 @@ def _read_marker(folder: Path) -> tuple[str, list[str]]:
     try:
         marker = json.loads((folder / MARKER).read_text(encoding="utf-8"))
         return marker["fingerprint"], marker["files"]
-    except (FileNotFoundError, ValueError, LookupError, TypeError):
+    except FileNotFoundError, ValueError, LookupError, TypeError:
         return "", []

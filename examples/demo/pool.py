@@ -30,7 +30,7 @@ def read_photographs(folder: Path) -> list[dict[str, Any]]:
         try:
             rgb = decode(path.read_bytes(), 512).rgb
             caption = json.loads(path.with_suffix(".json").read_bytes())["caption"]
-        except (DecodeError, OSError, ValueError, KeyError):
+        except DecodeError, OSError, ValueError, KeyError:
             continue
         batch = pa.table({"image": to_struct([rgb]), "error": pa.nulls(1, ERROR_TYPE)})
         scores = ImageEmbedding(batch_rows=1)(Aesthetics(batch_rows=1)(batch))

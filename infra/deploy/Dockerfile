@@ -1,13 +1,13 @@
 # The image of every node of a Ray cluster, and its variant for `engine: vllm`:
 #   docker build -f infra/deploy/Dockerfile -t nextscale:0.4.0 .
 #   docker build -f infra/deploy/Dockerfile -t nextscale:0.4.0-vllm --build-arg VARIANT=vllm .
-FROM python:3.11-slim AS build
+FROM python:3.14-slim AS build
 
 WORKDIR /source
 COPY . .
 RUN pip wheel --no-deps --wheel-dir dist .
 
-FROM python:3.11-slim
+FROM python:3.14-slim
 
 # KubeRay's probes call wget. Triton and DeepSpeed compile their kernels when they first run.
 RUN apt-get update && apt-get install -y --no-install-recommends wget g++ && rm -rf /var/lib/apt/lists/*

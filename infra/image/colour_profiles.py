@@ -102,7 +102,7 @@ def _curves_and_matrix(profile: bytes) -> Conversion | None:
     try:
         curves = np.stack([_tone_curve(tags[name]) for name in (b"rTRC", b"gTRC", b"bTRC")], axis=1)
         colours = [struct.unpack_from(">3i", tags[name], 8) for name in (b"rXYZ", b"gXYZ", b"bXYZ")]
-    except (KeyError, ValueError, struct.error):
+    except KeyError, ValueError, struct.error:
         return None
 
     # Combine two matrices: from the profile's linear RGB to XYZ, and from XYZ to linear sRGB.

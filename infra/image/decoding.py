@@ -68,7 +68,7 @@ def decode_file(
     try:
         with decoding:  # This applies our Pillow settings, and hides warnings.
             return _decode_or_repair(data, short_side, max_pixels, full_size=full_size, exact=exact)
-    except (DecodeError, MemoryError):
+    except DecodeError, MemoryError:
         raise
     except Exception as error:  # Decoders may raise any exception for a damaged file.
         raise _to_decode_error(error, data) from error
@@ -89,7 +89,7 @@ def _decode_or_repair(
     """Decode a file. If that fails, decode a repaired copy, or re-raise if there is no repair."""
     try:
         return _decode(data, short_side, max_pixels, full_size=full_size, exact=exact)
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         repaired = repair(data)
         if repaired is None:
             raise

@@ -58,7 +58,7 @@ def _is_shown_as_stored(data: bytes) -> bool:
                 and colour_conversion(image, code_points(image, data)) is None
                 and not _is_transparent(image)
             )
-    except (OSError, SyntaxError, ValueError):  # `decode` will repair the file or report it.
+    except OSError, SyntaxError, ValueError:  # `decode` will repair the file or report it.
         return False
 
 

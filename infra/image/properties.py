@@ -181,7 +181,7 @@ def _avif_colours(data: bytes) -> tuple[int, int] | None:
                 if item_id == primary_id and name == b"colr" and content.startswith(b"nclx"):
                     primaries, transfer = struct.unpack_from(">HH", content, 4)
                     return primaries, transfer
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         pass  # The file is damaged, which the decoder will report.
     return None
 

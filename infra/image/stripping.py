@@ -49,7 +49,7 @@ def strip_metadata(data: bytes) -> Stripped | None:
         if data.startswith(b"\x89PNG"):
             return _strip_png(data)
         return _strip_webp(data) if data[8:12] == b"WEBP" else None
-    except (ValueError, IndexError, struct.error):
+    except ValueError, IndexError, struct.error:
         return None
 
 

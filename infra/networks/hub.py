@@ -119,7 +119,7 @@ def _cached_commit(hub_id: str, revision: str | None) -> str:
     reference = Path(constants.HF_HUB_CACHE, model_folder, "refs", revision or "main")
     try:
         commit = reference.expanduser().read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     return commit if _COMMIT_HASH.fullmatch(commit) else ""
 

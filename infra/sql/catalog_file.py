@@ -78,7 +78,7 @@ def _hash_columns(storage: Storage, definitions: str, scores: Mapping[str, str])
             with storage.open(path.replace("''", "'")) as file:
                 schema = pq.read_schema(file)
             return json.dumps([(field.name, str(field.type)) for field in schema])
-        except (OSError, pa.ArrowException):
+        except OSError, pa.ArrowException:
             return path  # It is a glob, or a damaged file.
 
     # DuckDB takes the columns of a list of files from the first one.

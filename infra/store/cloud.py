@@ -150,7 +150,7 @@ class CloudClient(AsyncFileSystem):
 
     async def _list_entries(
         self, path: str, *, is_deep: bool, page_entries: int
-    ) -> AsyncGenerator[Entry, None]:
+    ) -> AsyncGenerator[Entry]:
         """Yield the entries below a folder, each with its path as ``name``."""
         bucket, key = self._locate(path)
         name = self._strip_protocol(path).partition("/")[0]

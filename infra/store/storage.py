@@ -331,7 +331,7 @@ class Storage:
         path = self.path(relative)
         try:
             entries = os.listdir(path) if self.is_local else self.fs.ls(path, detail=False)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
         names = {entry.rstrip("/").rsplit("/", 1)[-1] for entry in entries}
         return sorted(name for name in names if ".tmp-" not in name)
@@ -536,7 +536,7 @@ def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
         try:
             status = os.stat(folder)
             entries = list(os.scandir(folder))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except PermissionError:
             yield folder, 0, 0.0  # Report it as a file, so that it is not silently ignored.

@@ -278,7 +278,7 @@ def merge_files(storage: Storage, files: Sequence[AnswerFile]) -> AnswerFile | N
     tables = (rows for file in files for rows in read_groups(storage, file))
     try:
         merged = write_file(storage, name, num_rows, tables)
-    except (DamagedFileError, FileNotFoundError):  # Another run may have merged them first.
+    except DamagedFileError, FileNotFoundError:  # Another run may have merged them first.
         return None
     for file in files:
         delete_file(storage, file)

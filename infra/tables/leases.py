@@ -402,5 +402,5 @@ def user_name() -> str:
     """Return the name of this process's user."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # In a container, the user may have no entry in /etc/passwd.
+    except KeyError, OSError:  # In a container, the user may have no entry in /etc/passwd.
         return f"user {os.getuid()}"

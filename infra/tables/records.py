@@ -532,5 +532,5 @@ def _git_commit() -> str | None:
     command = ["git", "-C", str(Path(__file__).parents[2]), "rev-parse", "HEAD"]
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None

@@ -285,7 +285,7 @@ def check_torch_file(checkpoint: Location, path: Path) -> None:
     """
     try:
         damage = _find_damage(path)
-    except (OSError, zipfile.BadZipFile, EOFError, ValueError, RuntimeError):
+    except OSError, zipfile.BadZipFile, EOFError, ValueError, RuntimeError:
         return
     if damage:
         raise damaged_checkpoint(checkpoint, f"{path.name}: {damage}") from None

@@ -189,7 +189,7 @@ def truncate_log(path: Path, is_done: Callable[[Mapping[str, Any]], bool]) -> No
         try:
             if is_done(json.loads(line)):
                 kept.append(line)
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             raise ConfigError(
                 f"{path}, line {number}: not an entry of this training log. Remove the line"
             ) from None

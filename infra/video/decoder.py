@@ -149,7 +149,7 @@ class VideoStream:
 
         try:
             self.container.seek(max(int(pts), -(2**62)), backward=True, stream=self.stream)
-        except (av.error.FFmpegError, OverflowError):
+        except av.error.FFmpegError, OverflowError:
             return False
         self._reading = self.container.demux(self.stream)
         self._highest_pts_read = -math.inf

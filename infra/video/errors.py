@@ -27,7 +27,7 @@ def decode_errors(file: VideoFile) -> Iterator[None]:
     """Convert errors in a block that decodes ``file`` to DecodeError, except store failures."""
     try:
         yield
-    except (DecodeError, MemoryError):
+    except DecodeError, MemoryError:
         raise
     except Exception as error:  # Decoders may raise any exception for a damaged file.
         raise _convert(error, file) from error

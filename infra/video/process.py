@@ -78,7 +78,7 @@ class VideoProcess:
                 result: R
                 result, error, peak_memory = _receive(connection, limit_s)
                 can_reuse_child = peak_memory <= MAX_RESIDENT
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 raise DecodeError("decoder_crashed", _exit_reason(child.wait())) from None
             finally:
                 # Stop a child that has used too much memory, or whose call was interrupted. The
@@ -126,7 +126,7 @@ class VideoProcess:
             if connection.poll(START_S):
                 connection.recv()  # The child's first message only reports that it is ready.
                 return child, connection
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             pass
         self.close()
         raise RuntimeError("cannot start a process for decoding: see its messages on stderr")

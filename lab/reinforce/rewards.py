@@ -179,7 +179,7 @@ def _request(group: RatedGroup) -> Request[dict[str, Any]]:
     def read_rewards(result: Any, _latency_s: float) -> dict[str, Any]:
         try:
             lengths = {len(np.array(values, np.float64)) for values in result.values()}
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             lengths = set()
         if lengths != {len(images)}:
             raise ValueError("the response is not a number or null for each image and reward")

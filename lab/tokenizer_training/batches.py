@@ -136,9 +136,7 @@ class StepDraws:
 T = TypeVar("T")
 
 
-def prefetch(
-    create: Callable[[int], T], start: int, stop: int, num_threads: int
-) -> Generator[T, None, None]:
+def prefetch(create: Callable[[int], T], start: int, stop: int, num_threads: int) -> Generator[T]:
     """Yield ``create(start)`` to ``create(stop - 1)`` in order, computed in advance by threads.
 
     Closing the iterator (`contextlib.closing`) ends the threads.

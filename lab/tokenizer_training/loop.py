@@ -301,7 +301,7 @@ class Loop:
         optimizer.zero_grad()
         task.after_update(stage, step + 1, batch)
 
-    def _batches(self, stage: str, start: int, stop: int) -> Generator[Any, None, None]:
+    def _batches(self, stage: str, start: int, stop: int) -> Generator[Any]:
         """Yield this rank's micro-batches for the steps [start, stop), prefetched by threads."""
         ranks = self.ranks
         batches_per_step = self.task.passes

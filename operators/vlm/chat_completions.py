@@ -28,7 +28,7 @@ def list_models(endpoint: Endpoint) -> list[str] | EndpointError:
     def read_names(body: Any, _latency_s: float) -> list[str]:
         try:
             return [str(model["id"]) for model in body["data"]]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             raise ValueError("not a list of models") from None
 
     return send_once(endpoint, Request("/models", None, read_names))
@@ -58,7 +58,7 @@ def read_completion(body: Any, latency_s: float, *, with_probabilities: bool = F
             latency_s=latency_s,
             model=_valid_name(body.get("model")),
         )
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         raise ValueError("not a chat completion") from None
     if answer.finish_reason == "error":  # vLLM ends its open requests like this.
         raise EndpointError(
@@ -97,6 +97,6 @@ def _probabilities(body: Any) -> list[dict[str, float]]:
             probabilities.append(by_token)
             for option in position["top_logprobs"]:
                 by_token[option["token"].strip()] += math.exp(option["logprob"])
-    except (LookupError, TypeError, AttributeError, OverflowError):
+    except LookupError, TypeError, AttributeError, OverflowError:
         raise ValueError("the answer has no log-probabilities (set `logprobs: false`)") from None
     return probabilities

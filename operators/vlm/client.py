@@ -429,7 +429,7 @@ class Client:
             return EndpointError(f"http_{response.status}", message, _retry_after(response.headers))
         try:
             body = json.loads(content)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return EndpointError("bad_response", f"not JSON: {self._excerpt(content)}")
         status = find_error_status(body)
         if status is not None:

@@ -282,7 +282,7 @@ def read_image(body: Any, _latency_s: float) -> bytes:
     """Return the encoded image in a response. Raises ValueError if it has none."""
     try:
         return base64.b64decode(body["data"][0]["b64_json"])
-    except (LookupError, TypeError, binascii.Error):
+    except LookupError, TypeError, binascii.Error:
         raise ValueError(
             "the response contains no image in base64 (some endpoints need "
             "`options: {response_format: b64_json}`)"

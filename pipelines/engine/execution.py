@@ -319,7 +319,7 @@ def _compute_parts(
 
 def _run_with_progress(
     jobs: Sequence[Job], queue: UnitQueue, costs: RunCosts
-) -> Generator[Summary, None, None]:
+) -> Generator[Summary]:
     """Run the units and yield the first job's summaries, while tracking progress and costs."""
     job = jobs[0]
     table = job.phase.table
@@ -368,7 +368,7 @@ def _run_with_progress(
 
 def _summaries(
     jobs: Sequence[Job], queue: UnitQueue, sized: SizedPool, progress: UnitProgress
-) -> Generator[Summary, None, None]:
+) -> Generator[Summary]:
     """Run the units, first in this process and then on Ray, and yield the summary of each."""
     job = jobs[0]  # Only GPUs have other jobs, and they always use Ray.
     # If an earlier run died in this phase, start Ray now. There, a crash only fails its row.

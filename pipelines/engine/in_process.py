@@ -49,7 +49,7 @@ MAX_LOADING_S = 60.0  # If the first unit takes longer, its rows are slow and no
 
 def run_in_process(
     job: Job, queue: UnitQueue, sized: SizedPool, progress: UnitProgress
-) -> Generator[Summary, None, None]:
+) -> Generator[Summary]:
     """Run units in order and yield their summaries. Stop early once Ray would be faster.
 
     Args:

@@ -46,7 +46,7 @@ def meets(batch: pa.Table, condition: str, place: str) -> pa.ChunkedArray:
     by_name = {name.lower(): name for name in batch.column_names}
     try:
         names = [by_name.get(name, name) for name in sorted(columns_of(condition))]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         names = []  # The check below explains what is wrong with the syntax.
     require_columns(place, batch.schema, names)
     rows = pa.table({name: restore(batch[name]) for name in names} or {"_": pa.nulls(len(batch))})

@@ -16,17 +16,13 @@ import threading
 import zipfile
 import zlib
 from collections.abc import Callable, Sequence
+from compression import zstd
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, BinaryIO, cast
 
 from nextscale.infra.errors import StorageError, StoreUnavailableError
 from nextscale.infra.store.storage import Storage, version_of
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 OPENERS: dict[str, Callable[[Any], Any]] = {
     "gz": gzip.open,

@@ -78,7 +78,7 @@ def orientation_in_metadata(metadata: str | None) -> int:
     try:
         exif = json.loads(values["exif"])
         return _ORIENTATIONS.index(exif["Image Orientation"]) + 1
-    except (KeyError, TypeError, ValueError, RecursionError):
+    except KeyError, TypeError, ValueError, RecursionError:
         return _UPRIGHT  # Another tool has written this metadata.
 
 

@@ -12,7 +12,7 @@ import pytest
 def test_the_vllm_extra_resolves_together_with_all_other_extras(pins):
     command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", *pins]
     command += "--extra all --extra vllm --python-platform x86_64-manylinux_2_36".split()
-    command += ["--python-version", "3.11", "--python", sys.executable]
+    command += ["--python", sys.executable]
     result = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert "\nvllm==" in result.stdout

@@ -11,19 +11,20 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra import system_check
-from nextscale.infra.system_check import MIN_GLIBC, MIN_MACOS, PYTHON_VERSIONS
+from nextscale.infra.system_check import MIN_GLIBC, MIN_MACOS, PYTHON_VERSION
 
 ROOT = Path(__file__).parents[2]
 MANYLINUX = f"manylinux_{MIN_GLIBC.replace('.', '_')}"
 PLATFORMS = (f"x86_64-{MANYLINUX}", f"aarch64-{MANYLINUX}", "aarch64-apple-darwin")
 
 
-def resolve_pins(python: str, target: str) -> subprocess.CompletedProcess[str]:
+def resolve_pins(target: str) -> subprocess.CompletedProcess[str]:
     """Resolve what `make setup` installs. All but two packages must have a wheel."""
     arguments = (
         "pip compile pyproject.toml --extra all --extra dev --extra docs -c constraints.txt "
         "--only-binary :all: --no-binary deepspeed --no-binary pdqhash "
-        f"--python-version {python} --python-platform {target}"
+        # Some packages exclude early patch releases of Python, so this uses the first.
+        f"--python-version {PYTHON_VERSION}.0 --python-platform {target}"
     )
     command = [sys.executable, "-m", "uv", *arguments.split(), "--python", sys.executable]
     variables = os.environ | {"MACOSX_DEPLOYMENT_TARGET": MIN_MACOS}
@@ -31,25 +32,16 @@ def resolve_pins(python: str, target: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.integration
-def test_the_pins_resolve_on_debian_12():
-    # Debian 12 has Python 3.11.2, and the first platform is Linux on x86_64.
-    result = resolve_pins("3.11.2", PLATFORMS[0])
-    assert result.returncode == 0, result.stderr
-
-
-@pytest.mark.nightly
 @pytest.mark.parametrize("target", PLATFORMS)
-@pytest.mark.parametrize("python", PYTHON_VERSIONS)
-def test_the_pins_resolve_for_every_supported_python_and_platform(python, target):
-    """Some packages exclude early patch releases of Python, so this uses the first."""
-    result = resolve_pins(f"{python}.0", target)
+def test_the_pins_resolve_for_every_supported_platform(target):
+    result = resolve_pins(target)
     assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("target", ["x86_64-apple-darwin", "x86_64-unknown-linux-musl"])
 def test_the_pins_do_not_resolve_on_refused_systems(target):
-    assert "No solution" in resolve_pins("3.12", target).stderr
+    assert "No solution" in resolve_pins(target).stderr
 
 
 @pytest.mark.parametrize(
@@ -82,10 +74,10 @@ def test_only_unsupported_systems_are_refused_and_each_gets_a_fix(
     assert fix in problem
 
 
-@pytest.mark.parametrize("minor", ["9", "10", "15"])
+@pytest.mark.parametrize("minor", ["9", "13", "15"])
 def test_other_versions_of_python_are_refused(monkeypatch, minor):
     monkeypatch.setattr(platform, "python_version_tuple", lambda: ("3", minor, "0"))
-    assert f"is Python 3.{minor}: install one of" in system_check.find_python_problem()
+    assert f"is Python 3.{minor}: install Python 3.14" in system_check.find_python_problem()
 
 
 def test_old_versions_of_python_can_parse_the_check():
@@ -109,8 +101,9 @@ def test_make_reports_a_missing_tool_in_one_line_and_writes_nothing(
     tmp_path, target, setting, expected
 ):
     (tmp_path / "infra").mkdir()
-    for name in ("Makefile", "pyproject.toml", "constraints.txt", "infra/system_check.py"):
+    for name in ("Makefile", ".python-version", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, tmp_path / name)
+    shutil.copy(system_check.__file__, tmp_path / "infra")
     files = set(tmp_path.rglob("*"))
     variables = {"PATH": os.environ["PATH"], "PYTHON": sys.executable} | setting
     result = subprocess.run(
@@ -123,5 +116,10 @@ def test_make_reports_a_missing_tool_in_one_line_and_writes_nothing(
 
 
 @pytest.mark.parametrize("name", ["README.md", "docs/index.md", "docs/installation.md", "Makefile"])
-def test_the_supported_versions_are_documented(name):
-    assert f"Python {PYTHON_VERSIONS[0]} to {PYTHON_VERSIONS[-1]}" in (ROOT / name).read_text()
+def test_the_supported_version_is_documented(name):
+    assert f"Python {PYTHON_VERSION}" in (ROOT / name).read_text()
+
+
+def test_make_and_the_image_use_the_supported_version():
+    assert (ROOT / ".python-version").read_text().strip() == PYTHON_VERSION
+    assert f"FROM python:{PYTHON_VERSION}-slim\n" in (ROOT / "infra/deploy/Dockerfile").read_text()

@@ -250,8 +250,6 @@ def test_damaged_or_inconsistent_members_are_refused() -> None:
 
 @pytest.mark.integration
 def test_packs_are_read_by_many_threads_at_once() -> None:
-    # NumPy parses headers with `ast`. In Python 3.11, this fails if a garbage collection switches
-    # to another thread that is also parsing.
     members = encode_documents(
         [Document("a", 0, "t2i", "s", (Text(np.arange(3, dtype=np.int32)), image()))]
     )

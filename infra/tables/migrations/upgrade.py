@@ -175,7 +175,7 @@ def _store_answers(storage: Storage, paths: Sequence[str]) -> set[int]:
         content = storage.read(path)
         try:
             rows = pq.read_table(pa.BufferReader(content))
-        except (pa.ArrowInvalid, OSError):
+        except pa.ArrowInvalid, OSError:
             logger.warning(f"  warning: {storage.path(path)} is damaged, and its answers are lost")
             continue
         # A path is responses/scores/<source>/<group>/<part>/… or responses/<kind>/<name>/<part>/….

@@ -60,7 +60,7 @@ def iterate_records(
                 return
             if position > start:
                 yield from records
-    except (ArchiveError, BrokenArrayError):
+    except ArchiveError, BrokenArrayError:
         position = stored_position(file)
         # Every worker that scans this far sees the damage, but only its piece reports it.
         has_reached_piece = start == 0 or position > start

@@ -75,7 +75,7 @@ def _parse_list(value: Any) -> Sequence[Any] | None:
     if isinstance(value, str) and value.startswith("[") and value.endswith("]"):
         try:
             value = ast.literal_eval(value)
-        except (ValueError, SyntaxError, MemoryError, RecursionError):
+        except ValueError, SyntaxError, MemoryError, RecursionError:
             return None
     return value if isinstance(value, list | tuple) else None
 

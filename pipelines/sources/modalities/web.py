@@ -231,7 +231,7 @@ def _parse_mmc4(source: Source, texts: Any, images: Any) -> dict[str, list[str |
         for number, text in enumerate(texts):
             parts += [(None, url) for sentence, url in matches if sentence == number]
             parts.append((text, None))
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         message = "`image_info` is not a list with `matched_text_index` and `raw_url`"
         raise TextError("bad_document", message) from None
     return {

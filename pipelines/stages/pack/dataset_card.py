@@ -68,7 +68,7 @@ def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: 
     try:
         fields = yaml.safe_load(header[1]) if header else {}
         fields |= _describe(shards, num_codes)
-    except (yaml.YAMLError, TypeError):
+    except yaml.YAMLError, TypeError:
         raise ConfigError(
             f"{storage.path(path)} has an invalid header: correct or delete it"
         ) from None

@@ -140,7 +140,7 @@ def find_images(
                 if str(schedule) != segment["schedule"]:
                     raise ValueError("the stored image has another shape")
                 coded_images.append(_coded_image(row, segment, text, original))
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             raise ConfigError(
                 f"{documents.table} has changed since {tokens.table} was computed (see document "
                 f"{row['doc_id']}): run `nextscale run --until tokenize`"
