@@ -1,13 +1,13 @@
 """Integer arithmetic that Python lacks."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
-Integral = TypeVar("Integral", int, np.ndarray[Any, Any])
 
-
-def ceil_div(dividend: Integral, divisor: int | Integral) -> Integral:
+def ceil_div[Integral: (int, np.ndarray[Any, Any])](
+    dividend: Integral, divisor: int | Integral
+) -> Integral:
     """Divide integers, or arrays of signed integers, and round up.
 
     Unlike ``math.ceil(dividend / divisor)``, this is exact for numbers above 2**53.

@@ -19,7 +19,7 @@ import typing
 from collections.abc import Hashable, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import yaml
@@ -36,7 +36,6 @@ from nextscale.infra.recipe_paths import (
 )
 from nextscale.infra.text import read_text
 
-T = TypeVar("T")
 Overrides = Sequence[str] | Mapping[str, Any]
 """Changes to a YAML file: strings like ``documents.level=512``, or a dict with such dotted keys."""
 MAX_DEPTH = 50  # Levels of sections and lists in a recipe.
@@ -103,7 +102,7 @@ _EXPONENT = re.compile(r"^[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+$")
 _Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.0123456789"))
 
 
-def load(cls: type[T], path: str | Path, overrides: Overrides = ()) -> T:
+def load[T](cls: type[T], path: str | Path, overrides: Overrides = ()) -> T:
     """Create the dataclass ``cls`` from a YAML file and its overrides.
 
     The key ``kind`` is ignored, because it only serves to choose ``cls``. Raises ConfigError if the
@@ -156,7 +155,7 @@ def field_types(cls: type, *, with_annotations: bool = True) -> Mapping[str, Any
 _cached_type_hints = lru_cache(maxsize=512)(typing.get_type_hints)
 
 
-def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
+def build[T](cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     """Create a dataclass from parsed YAML, and check all keys and types.
 
     Args:

@@ -4,7 +4,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -13,14 +13,11 @@ from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.schema import ALL_IMAGES, DOCUMENTS, PACK_LIMITS
 from nextscale.infra.video.frames import Frame, to_frames
 
-Value = TypeVar("Value")
-Result = TypeVar("Result")
-
 DOCUMENT = pa.schema([DOCUMENTS.field(name) for name in ("sample_ids", "segments")])
 """The columns that every document-building operator writes."""
 
 
-def compute_rows(
+def compute_rows[Value, Result](
     errors: list[Any], stage: str, values: Iterable[Value], compute: Callable[[Value], Result]
 ) -> list[Result | None]:
     """Return ``compute(value)`` for each row, or None for a failed row.

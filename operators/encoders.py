@@ -2,12 +2,9 @@
 
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
-from typing import TypeVar
 
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
-
-T = TypeVar("T")
 
 
 def has_encoder_field(operator: Operator) -> bool:
@@ -15,7 +12,7 @@ def has_encoder_field(operator: Operator) -> bool:
     return is_dataclass(operator) and "encoder" in {field.name for field in fields(operator)}
 
 
-def use_encoder(operator: T, encoder: ImageFeatures | None) -> T:
+def use_encoder[T](operator: T, encoder: ImageFeatures | None) -> T:
     """Return the operator with the recipe's ``encoder``, unless it has its own or takes none."""
     if not isinstance(operator, Operator) or not has_encoder_field(operator):
         return operator

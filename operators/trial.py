@@ -61,7 +61,7 @@ def try_step(
     # With another neighbour, a batch norm in training mode gives other results too.
     num_compared = max(1, len(rows) - 1)
     second = compute_rows([*rows[:num_compared], rows[0]][: len(rows)])
-    if not all(map(_are_close, first[:num_compared], second)):
+    if not all(map(_are_close, first[:num_compared], second, strict=False)):
         raise PluginError(
             f"operator {name} gives two different results for one row: call eval() on each "
             "network, load all of its weights, and use neither random numbers nor other rows"
@@ -74,7 +74,7 @@ def _are_close(first: Any, second: Any) -> bool:
     if isinstance(first, Mapping) and isinstance(second, Mapping):
         return _are_close([*first.items()], [*second.items()])
     if isinstance(first, list | tuple) and isinstance(second, list | tuple):
-        return len(first) == len(second) and all(map(_are_close, first, second))
+        return len(first) == len(second) and all(map(_are_close, first, second, strict=True))
     if first is None or second is None:
         return first is second
 

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,8 +24,6 @@ from nextscale.trainer.config import LoopConfig, TrainConfig
 from nextscale.trainer.model import NEW_PARTS, Decoder, Weights
 from nextscale.trainer.muon import MuonAndAdamW, muon_matrices, update_matrices
 from nextscale.trainer.partitions import whole_shape
-
-_Config = TypeVar("_Config", bound=LoopConfig)
 
 
 @contextmanager
@@ -76,7 +74,7 @@ def _local_rank() -> Iterator[None]:
             del os.environ["LOCAL_RANK"]
 
 
-def for_device(config: _Config, device: torch.device) -> _Config:
+def for_device[Config: LoopConfig](config: Config, device: torch.device) -> Config:
     """Resolve the precision "auto" for a device, and raise the ZeRO stage to 2 or more for bf16.
 
     Raises ConfigError for bf16 on a GPU that does not support it.

@@ -65,8 +65,8 @@ def curator(folder: str) -> Work:
         heuristic.CommonEnglishWordsFilter(),
         repetition.RepeatedLinesFilter(),
         repetition.RepeatedLinesByCharFilter(),
-        *map(repetition.RepeatingTopNGramsFilter, (2, 3, 4), (0.2, 0.18, 0.16)),
-        *map(repetition.RepeatingDuplicateNGramsFilter, (5, 10), (0.15, 0.1)),
+        *map(repetition.RepeatingTopNGramsFilter, (2, 3, 4), (0.2, 0.18, 0.16), strict=True),
+        *map(repetition.RepeatingDuplicateNGramsFilter, (5, 10), (0.15, 0.1), strict=True),
     ]
     writer = Writer(path=f"{folder}-tokens", model_identifier=VOCABULARY, mode="overwrite")
 

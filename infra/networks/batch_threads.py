@@ -10,12 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
 
 from nextscale.infra.tables.accounting import USED
-
-Batch = TypeVar("Batch")
-Result = TypeVar("Result")
 
 
 @dataclass
@@ -48,7 +44,7 @@ def max_batch_threads() -> int:
     return 1 if threads is None else threads.max_threads
 
 
-def map_batches(
+def map_batches[Batch, Result](
     compute: Callable[[Batch], Result],
     batches: Sequence[Batch],
     *,
@@ -72,7 +68,7 @@ def map_batches(
     USED["network_s"] += time.monotonic() - started_s
 
 
-def _map_in_threads(
+def _map_in_threads[Batch, Result](
     compute: Callable[[Batch], Result],
     batches: Sequence[Batch],
     threads: BatchThreads,

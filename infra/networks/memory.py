@@ -11,12 +11,11 @@ import sys
 from collections.abc import Callable
 from functools import lru_cache, update_wrapper
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import torch
 
-T = TypeVar("T")
 
 MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # It contains the limit of a container.
 
@@ -39,7 +38,7 @@ def _file_stamps(argument: object) -> tuple[tuple[int, ...], ...]:
     return tuple(file_stamp(path) for path in paths if os.path.isfile(path))
 
 
-class ModelCache(Generic[T]):
+class ModelCache[T]:
     """An LRU cache around a model loader, whose key includes the stamps of the model's files."""
 
     __wrapped__: Callable[..., T]
@@ -70,7 +69,7 @@ class ModelCache(Generic[T]):
         return ModelCache, (self.__wrapped__, self._count)
 
 
-def cache_models(count: int) -> Callable[[Callable[..., T]], ModelCache[T]]:
+def cache_models[T](count: int) -> Callable[[Callable[..., T]], ModelCache[T]]:
     """Decorate a function that loads a model: keep its last ``count`` results.
 
     If an argument names a file or a folder, the model is loaded again after these files have

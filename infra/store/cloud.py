@@ -11,7 +11,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from http import HTTPStatus
-from typing import Any, BinaryIO, Protocol, TypeVar
+from typing import Any, BinaryIO, Protocol
 
 from fsspec.asyn import AsyncFileSystem, sync
 from fsspec.spec import AbstractBufferedFile
@@ -31,7 +31,6 @@ MAX_REASON_CHARS = 200
 ABSENT = "0"  # As the expected ETag of a write, this requires that the file does not exist.
 NO_ANSWER = 0  # This replaces the HTTP status if the connection has failed.
 
-T = TypeVar("T")
 Entry = dict[str, Any]
 """The ``key``, ``type`` and ``size`` of a file or folder. Files add ``etag`` and ``mtime``."""
 
@@ -93,7 +92,7 @@ class CloudClient(AsyncFileSystem):
             self._buckets[name] = self._open_bucket(name)
         return self._buckets[name], key
 
-    async def _send(self, path: str, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def _send[T](self, path: str, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Call a method of the bucket of ``path`` until the store answers, or `Retries` ends."""
         bucket, _ = self._locate(path)
         retries = Retries(self.provider, bucket.host)
@@ -128,7 +127,7 @@ class CloudClient(AsyncFileSystem):
         # This includes archived files and invalid names. `_send_read` tests other files.
         return PermissionError(f"{path}: {reason}")
 
-    async def _send_read(
+    async def _send_read[T](
         self, path: str, request: Callable[..., Awaitable[T]], *arguments: Any
     ) -> T:
         """Call `_send`, but raise PermissionError only if other files are readable."""

@@ -13,11 +13,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from nextscale.infra.errors import LeaseLostError
-
-T = TypeVar("T")
 
 # A successful check stays valid for this long, so that many small writes share one request.
 VALID_S = 1.0
@@ -61,7 +59,7 @@ def fenced_too(root: str) -> AbstractContextManager[None]:
     return fenced([replace(fence, root=root) for fence in current_fences()])
 
 
-def call_fenced(fences: Sequence[Fence], work: Callable[..., T], *arguments: Any) -> T:
+def call_fenced[T](fences: Sequence[Fence], work: Callable[..., T], *arguments: Any) -> T:
     """Call ``work(*arguments)`` in a worker, which may only write while ``fences`` are valid."""
     with fenced(fences):
         return work(*arguments)

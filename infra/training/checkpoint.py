@@ -15,7 +15,7 @@ import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import torch
 from torch import Tensor
@@ -26,7 +26,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.distributed import Ranks
 
 STATE = "state.json"
-_Folder = TypeVar("_Folder", Path, str)
 _LOCK = ".lock"
 _GPU_CHUNK = 1 << 22  # On a GPU, `checksum` processes this many values at once.
 _CPU_CHUNK = 1 << 16  # A chunk of this size stays in a core's cache, which is 10 times as fast.
@@ -157,7 +156,7 @@ def checkpoint_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
-def list_checkpoints(folder: _Folder) -> list[_Folder]:
+def list_checkpoints[Folder: (Path, str)](folder: Folder) -> list[Folder]:
     """Return the complete checkpoints in a local folder or at a URL, oldest first."""
     if isinstance(folder, Path):
         # A user's copy, such as step-00000100-best, must not be resumed from or pruned.

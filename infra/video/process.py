@@ -15,13 +15,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from multiprocessing.connection import Connection, Pipe
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.store.outages import outage_listeners
-
-R = TypeVar("R")
 
 ADDRESS_SPACE = 6 << 30  # Linux limits the child's virtual memory to this many bytes.
 MAX_RESIDENT = 1 << 30  # A child that has used more bytes is replaced before the next call.
@@ -55,7 +53,7 @@ class VideoProcess:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def call(self, function: Callable[..., R], *args: Any, limit_s: float = 60.0) -> R:
+    def call[R](self, function: Callable[..., R], *args: Any, limit_s: float = 60.0) -> R:
         """Return ``function(*args)``, computed in the child. Its exceptions are raised here.
 
         A child that has crashed or timed out is replaced at the next call.

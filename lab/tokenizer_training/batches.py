@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -133,10 +132,9 @@ class StepDraws:
         return [True, *kept.tolist()]
 
 
-T = TypeVar("T")
-
-
-def prefetch(create: Callable[[int], T], start: int, stop: int, num_threads: int) -> Generator[T]:
+def prefetch[T](
+    create: Callable[[int], T], start: int, stop: int, num_threads: int
+) -> Generator[T]:
     """Yield ``create(start)`` to ``create(stop - 1)`` in order, computed in advance by threads.
 
     Closing the iterator (`contextlib.closing`) ends the threads.

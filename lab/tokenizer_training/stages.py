@@ -13,7 +13,7 @@ then counts the same in a smooth image and in a detailed one.
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -37,7 +37,6 @@ from nextscale.lab.tokenizer_training.teacher import Teacher
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, double_decoder
 
 Log = Callable[[str], None]
-Network = TypeVar("Network", bound=nn.Module)
 STAGES = ("branches", "joint", "decoders")
 _TEACHER_STEPS = 16  # The teacher's statistics are computed from the images of this many steps.
 _ENERGY_WEIGHT = 0.1
@@ -257,7 +256,7 @@ class StageLosses:
             )
         self.tokenizer = self._to_device(tokenizer)
 
-    def _to_device(self, network: Network) -> Network:
+    def _to_device[Network: nn.Module](self, network: Network) -> Network:
         # Convolutions are fastest with channels last.
         return network.to(memory_format=torch.channels_last).to(self.ranks.device)
 

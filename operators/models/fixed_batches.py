@@ -9,7 +9,7 @@ that tuning them never recomputes a table.
 """
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -22,8 +22,6 @@ from nextscale.infra.tables.accounting import record_padding
 if TYPE_CHECKING:  # PyTorch takes seconds to import, and recipes import all operators.
     from torch import Tensor
 
-Row = TypeVar("Row")
-
 
 Network = Callable[["Tensor"], "Tensor"]
 """Maps a batch of inputs to outputs [batch_rows, ...]."""
@@ -31,7 +29,7 @@ Inputs = Iterable[NDArray[Any] | None]
 """One network input per row, all of the same shape. Rows without an input have None."""
 
 
-def prepare_rows(prepare: Callable[[Row], ArrayLike], rows: Iterable[Row | None]) -> Inputs:
+def prepare_rows[Row](prepare: Callable[[Row], ArrayLike], rows: Iterable[Row | None]) -> Inputs:
     """Lazily convert each row to a network input with ``prepare``. None stays None.
 
     Images should stay uint8 here, and be normalised on the device.

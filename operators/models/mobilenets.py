@@ -7,7 +7,6 @@ memory format, which is 1.5 times as fast on a CPU.
 
 import itertools
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from safetensors.torch import load_file
@@ -17,8 +16,6 @@ from torch.nn import functional as F
 from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
 from nextscale.infra.networks.memory import cache_models
 from nextscale.operators.models.model_files import EFFICIENTNET, NIMA
-
-Network = TypeVar("Network", bound=nn.Module)
 
 
 class MobileNetNima(nn.Module):
@@ -90,7 +87,7 @@ def load_efficientnet(device: str = "cpu") -> EfficientNetLite0:
     return _load(EfficientNetLite0(), EFFICIENTNET, device)
 
 
-def _load(network: Network, file: Path, device: str) -> Network:
+def _load[Network: nn.Module](network: Network, file: Path, device: str) -> Network:
     """Load weights into a network, freeze it, and move it to ``device``."""
     network.load_state_dict(load_file(file))  # The stored fp16 values are converted to fp32.
     network.eval().requires_grad_(False)

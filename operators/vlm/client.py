@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from nextscale.infra.errors import ServerUnavailableError
 from nextscale.operators.vlm.concurrency import AdaptiveLimit
@@ -40,7 +40,6 @@ if TYPE_CHECKING:  # Importing aiohttp takes 0.2 seconds, and few recipes need i
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_QUEUED = 256  # This many requests may wait for a free slot, which bounds their memory.
 FIRST_DELAY_S = 0.1
@@ -65,7 +64,7 @@ _jitter = random.SystemRandom()  # This leaves the state of the global generator
 
 
 @dataclass(frozen=True)
-class Request(Generic[T]):
+class Request[T]:
     """An HTTP request, and how to read its response."""
 
     path: str  # The part of the URL after `base_url`, such as "/chat/completions".
@@ -160,7 +159,7 @@ class Client:
         problems = (server.problem or server.complaint for server in self._servers)
         return next(filter(None, problems), "")
 
-    def submit(
+    def submit[T](
         self, request: Request[T], on_result: Callable[[T | EndpointError], None] = lambda _: None
     ) -> "Future[T | EndpointError]":
         """Queue a request, and return its future. This blocks while the queue is full.
@@ -181,12 +180,12 @@ class Client:
         self._error = self._error or error
         self._loop.call_soon_threadsafe(self._stop, error)
 
-    def send_once(self, request: Request[T]) -> T | EndpointError:
+    def send_once[T](self, request: Request[T]) -> T | EndpointError:
         """Send a request to the first address, without retries or probes."""
         attempt = self._attempt(self._servers[0], request)
         return self._start(attempt).result()
 
-    def _start(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
+    def _start[T](self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     async def _open_session(self) -> "aiohttp.ClientSession":
@@ -213,7 +212,7 @@ class Client:
             self._loop.call_soon(task.cancel)
         return tasks
 
-    async def _complete(
+    async def _complete[T](
         self, request: Request[T], on_result: Callable[[T | EndpointError], None]
     ) -> T | EndpointError:
         """Get the final result of a request, and pass on the exception that stops the client."""
@@ -230,7 +229,7 @@ class Client:
             raise
         return result
 
-    async def _send_until_final(self, request: Request[T]) -> T | EndpointError:
+    async def _send_until_final[T](self, request: Request[T]) -> T | EndpointError:
         """Send a request until it is answered, or until it is known to be at fault."""
         try:
             server = await self._take_slot(num_outages=0)
@@ -268,7 +267,7 @@ class Client:
             self.num_retries += 1
             server = await self._take_slot(num_outages, is_first=False)
 
-    def _judge(self, server: _Server, request: Request[T], result: T | EndpointError) -> bool:
+    def _judge[T](self, server: _Server, request: Request[T], result: T | EndpointError) -> bool:
         """Count a result for its server, and return whether another server should try again."""
         if len(self._servers) == 1:
             return False
@@ -327,7 +326,7 @@ class Client:
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def _send_in_slot(self, server: _Server, request: Request[T]) -> T | EndpointError:
+    async def _send_in_slot[T](self, server: _Server, request: Request[T]) -> T | EndpointError:
         """Send a request once, adapt the server's limit, and release the slot."""
         was_alone = server.num_open == 1
         sent_s = time.monotonic()
@@ -402,7 +401,7 @@ class Client:
             logger.warning(f"  {server.problem}, for up to {wait_s:g} s")
         await asyncio.sleep(min(_choose_delay_s(server.num_failures, error), wait_s))
 
-    async def _attempt(self, server: _Server, request: Request[T]) -> T | EndpointError:
+    async def _attempt[T](self, server: _Server, request: Request[T]) -> T | EndpointError:
         """Send a request once, and return its result or its error."""
         import aiohttp
 
@@ -451,7 +450,7 @@ class Client:
         return text[:_MAX_EXCERPT_CHARACTERS]
 
 
-def send_all(
+def send_all[T](
     endpoint: Endpoint, requests: Sequence[Request[T]], probe: Request[Any]
 ) -> list[T | EndpointError]:
     """Send requests concurrently, and return their results in the same order (see `Client`)."""
@@ -460,7 +459,7 @@ def send_all(
         return [future.result() for future in futures]
 
 
-def send_once(endpoint: Endpoint, request: Request[T]) -> T | EndpointError:
+def send_once[T](endpoint: Endpoint, request: Request[T]) -> T | EndpointError:
     """Send one request to an endpoint's first address, without retries."""
     with Client(endpoint, probe=request) as client:
         return client.send_once(request)

@@ -5,7 +5,6 @@ import re
 import time
 from dataclasses import replace
 from itertools import count
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -31,7 +30,6 @@ from nextscale.operators.vlm.stored_answers import Answer
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # These are the delays between attempts after an error that is more likely a mistake than an outage.
 DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0, 3.0)
@@ -104,7 +102,7 @@ def reach_servers(operator: RequestParameters) -> None:
         require_answer(at_url, chat_request(question), operator.model, is_other_node=True)
 
 
-def send_with_retries(
+def send_with_retries[T](
     endpoint: Endpoint, request: Request[T], *, is_known: bool = False
 ) -> T | EndpointError:
     """Send a request to the first address, and repeat it while that may help.
@@ -138,7 +136,7 @@ def send_with_retries(
     return result
 
 
-def require_answer(
+def require_answer[T](
     endpoint: Endpoint,
     request: Request[T],
     model: str,
@@ -176,7 +174,9 @@ def explain_proxy(url: str) -> str | None:
     )
 
 
-def _suggest_fix(endpoint: Endpoint, model: str, request: Request[T], error: EndpointError) -> str:
+def _suggest_fix[T](
+    endpoint: Endpoint, model: str, request: Request[T], error: EndpointError
+) -> str:
     """Return the most likely fix for a failed request."""
     [url, *_] = endpoint.addresses
     models = None if error.type in ("connection", "timeout") else list_models(endpoint)
@@ -214,7 +214,7 @@ def _suggest_fix(endpoint: Endpoint, model: str, request: Request[T], error: End
     return "Check the server's log"
 
 
-def _suggest_other_field(
+def _suggest_other_field[T](
     endpoint: Endpoint, request: Request[T], error: EndpointError
 ) -> str | None:
     """Return what to do about the first field of a request that its error names, if any."""

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache, cached_property, partial
 from itertools import chain, takewhile
-from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import duckdb
 import pyarrow as pa
@@ -94,7 +94,6 @@ OWN_FINGERPRINT = "own_fingerprint"  # The metadata key of `Decision.own_fingerp
 COPIES = "copies"
 RELATIVE_RULES = "relative_rules"  # The metadata key of `Decision.relative_rules`.
 
-T = TypeVar("T")
 Cuts = dict[str, list[list[Any]]]
 """The last kept rows of each rule with ``top``: [score, sample_id] or [score, group, sample_id]."""
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
@@ -447,7 +446,7 @@ def _update_parts(
     return tuple(stored_parts[fingerprint] for fingerprint in fingerprints)
 
 
-def _map_parts(
+def _map_parts[T](
     con: duckdb.DuckDBPyConnection,
     storage: Storage,
     work: Callable[..., T],
@@ -471,7 +470,7 @@ def _count_rows(parts: Iterable[ScoredPart]) -> list[int]:
     return [part.num_rows for part in parts]
 
 
-def _batch_arguments(arguments: Iterable[T], sizes: Iterable[int]) -> Iterator[list[T]]:
+def _batch_arguments[T](arguments: Iterable[T], sizes: Iterable[int]) -> Iterator[list[T]]:
     """Yield the parts' ``arguments`` in one batch per task. Small parts share a batch."""
     batch = []
     num_rows = 0
@@ -486,7 +485,7 @@ def _batch_arguments(arguments: Iterable[T], sizes: Iterable[int]) -> Iterator[l
         yield batch
 
 
-def _run_task(
+def _run_task[T](
     storage: Storage,
     tables: dict[str, pa.Table],
     work: Callable[..., T],

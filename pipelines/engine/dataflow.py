@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -31,7 +31,6 @@ PARTITIONS_PER_CPU = 4  # Ray hashes groups to partitions, so these are of unequ
 # The driver keeps an object for each pair of tasks on both sides of a shuffle.
 MAX_SHUFFLE_TASKS = 1024
 
-T = TypeVar("T")
 Rows = list[Any]
 TableFunction = Callable[[pa.Table], pa.Table]
 # A function that only reads may yield several tables, so that a task never holds all its rows.
@@ -165,7 +164,7 @@ class RayData:
 Dataflow = Loop | RayData
 
 
-def run_dataflow(algorithm: Callable[[Dataflow], T], task_bytes: int, *, is_large: bool) -> T:
+def run_dataflow[T](algorithm: Callable[[Dataflow], T], task_bytes: int, *, is_large: bool) -> T:
     """Run an algorithm on Ray Data if its data are large and Ray may start, or else in a loop."""
     if is_large:
         start_ray()

@@ -17,7 +17,6 @@ are loaded once. Each of these phases then finds its units, as after an interrup
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,8 +30,6 @@ from nextscale.pipelines.engine.phase_spec import Follower, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
 from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST, content_digests
 from nextscale.pipelines.engine.stages import split_stages
-
-PhaseT = TypeVar("PhaseT", bound=PhaseSpec)
 
 
 def choose_followers(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> PhaseSpec:
@@ -68,7 +65,7 @@ def join_other_sources(job: Job, phases: Sequence[PhaseSpec]) -> Iterator[Job]:
             yield make_job(job.storage, replace(with_followers, pool=job.phase.pool))
 
 
-def share_workers(phases: Sequence[PhaseT]) -> list[PhaseT]:
+def share_workers[PhaseT: PhaseSpec](phases: Sequence[PhaseT]) -> list[PhaseT]:
     """Return the phases of several sources, each with the later ones as `other_sources`."""
     return [
         replace(phase, other_sources=tuple(phases[number + 1 :]))

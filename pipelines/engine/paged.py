@@ -9,20 +9,18 @@ import io
 import pickle
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 from ray import cloudpickle
 
 from nextscale.infra.tables.records import TableRecord
 
-T = TypeVar("T")
-
 PAGE_ITEMS = 256
 CACHED_PAGES = 64  # A unit needs one page of each table that it reads.
 
 
-class Paged(Generic[T]):
+class Paged[T]:
     """A pickled value. Its long tuples of our own classes come back as read-only sequences."""
 
     def __init__(self, value: T) -> None:

@@ -17,7 +17,7 @@ levels. The last record for each setting is kept, and `load_input` finds the mat
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, final
+from typing import TYPE_CHECKING, Any, final
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
@@ -39,8 +39,6 @@ from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import latest_line
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class Table(ABC):
@@ -178,7 +176,7 @@ def load_run(
     return record, run
 
 
-def build_described(cls: type[T], described: dict[str, Any]) -> T:
+def build_described[T](cls: type[T], described: dict[str, Any]) -> T:
     """Rebuild a settings dataclass from the JSON values that `records.describe` has produced."""
     return build(cls, {key: value for key, value in described.items() if key != "class"})
 

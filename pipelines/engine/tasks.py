@@ -9,17 +9,15 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from threadpoolctl import ThreadpoolController
 
 from nextscale.infra.store.fence import call_fenced, current_fences
 from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
 
-T = TypeVar("T")
 
-
-def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
+def parallel_map[T](work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
     """Yield ``work(*values)`` for all arguments, in order. Each task uses one CPU.
 
     Calls start in this process, and move to Ray when that pays off. The number of running tasks is
@@ -65,7 +63,7 @@ def _thread_pools() -> ThreadpoolController:
     return ThreadpoolController()
 
 
-def _map_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
+def _map_on_ray[T](work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
     """Yield ``work(*values)`` in order, from Ray tasks. Two tasks per CPU are in flight.
 
     The waiting tasks make an autoscaler add nodes, and so the number of tasks grows too.

@@ -90,7 +90,7 @@ class UnitWorker:
         self.stages = split_stages(job.phase.operators, job.phase.account)
         output_fields = [column.remove_metadata() for column in job.phase.schema]
         self.schema = pa.schema([*output_fields, *ROW_INPUTS])
-        self.followers = list(map(FollowerWorker, job.phase.followers, job.followers))
+        self.followers = list(map(FollowerWorker, job.phase.followers, job.followers, strict=True))
         self.num_batches = 0
         self._idle_since_s: float | None = None
         self.answers = job.open_answers()

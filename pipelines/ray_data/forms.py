@@ -9,7 +9,7 @@ import json
 import math
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -25,7 +25,7 @@ from nextscale.pipelines.sources.formats.metadata import to_json
 if TYPE_CHECKING:
     from ray.data import Dataset
 
-Column: TypeAlias = pa.ChunkedArray | pa.Array
+type Column = pa.ChunkedArray | pa.Array
 Errors = list[dict[str, str] | None]
 Columns = dict[str, Column]
 

@@ -13,7 +13,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -72,7 +72,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-R = TypeVar("R", bound=Recipe)
 
 Operators = Sequence[Operator | str | Mapping[str, Any]]
 """Objects, names or sections, as in a recipe: ``["clarity", {"use": "topics", "floor": 0.2}]``."""
@@ -534,7 +533,7 @@ def _encoder_section(encoder: ImageFeatures | str | None) -> dict[str, Any]:
     return {"encoder": {"model": encoder} if isinstance(encoder, str) else encoder}
 
 
-def _build_recipe(class_: type[R], dataset: str = DEFAULT_NAME, **sections: Any) -> R:
+def _build_recipe[R: Recipe](class_: type[R], dataset: str = DEFAULT_NAME, **sections: Any) -> R:
     """Return a recipe that validates sections and chooses their operators. It is never run."""
     source = {"name": DEFAULT_NAME, "kind": "folder", "path": "."}
     for name, section in sections.items():

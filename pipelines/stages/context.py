@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import ScoredPart
@@ -17,11 +17,9 @@ from nextscale.pipelines.stages.inputs import ScoreColumns
 Step = Literal["curate", "tokenize", "pack", "train"]
 STEPS: tuple[Step, ...] = get_args(Step)
 
-R = TypeVar("R", bound=Recipe, covariant=True)
-
 
 @dataclass(frozen=True)
-class Run(Generic[R]):
+class Run[R: Recipe]:
     """One pass through a DAG. Each stage describes its tables, and passes them to `update`."""
 
     recipe: R

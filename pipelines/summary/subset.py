@@ -17,7 +17,6 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -48,8 +47,6 @@ from nextscale.pipelines.summary.counts import (
     split_by_origin,
     version_of,
 )
-
-T = TypeVar("T")
 
 SUBSET_ROWS = 30_000  # A percentage is then accurate to 0.6 points, with 95% confidence.
 NUM_EXAMPLES = 24  # The examples per reason, and per large group of duplicates.
@@ -165,7 +162,7 @@ def stored_subsets(storage: Storage, dataset: str = "") -> list[str]:
     return [path for path in files if path.endswith(".tar")]
 
 
-def spread(items: Sequence[T], limit: int) -> Sequence[T]:
+def spread[T](items: Sequence[T], limit: int) -> Sequence[T]:
     """Return at most ``limit`` evenly spaced items."""
     step = ceil_div(len(items), limit) or 1
     return items[::step]

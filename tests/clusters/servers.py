@@ -10,11 +10,9 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
-T = TypeVar("T")
 ROOT = Path(__file__).parents[2]
 
 
@@ -58,7 +56,7 @@ def is_listening(host: str, port: int) -> bool:
         return not probe.connect_ex((host, port))
 
 
-def wait_until(condition: Callable[[], T], timeout_s: float = 400) -> T:
+def wait_until[T](condition: Callable[[], T], timeout_s: float = 400) -> T:
     """Return the first true result. The limit only ends tests that hang."""
     deadline_s = time.monotonic() + timeout_s
     while not (result := condition()):

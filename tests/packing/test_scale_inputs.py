@@ -32,7 +32,9 @@ def test_taps_equal_bicubic_interpolation_between_all_scales(row):
     upsampled = (cells[index] * weight[..., None]).sum(1)
     sizes = [height * width for height, width in schedule.grids]
     # The reference upsamples each scale to the grid of the next one.
-    expected = map(_interpolate, cells.split(sizes), schedule.grids, schedule.grids[1:])
+    expected = map(
+        _interpolate, cells.split(sizes), schedule.grids, schedule.grids[1:], strict=False
+    )
     torch.testing.assert_close(upsampled, torch.cat(list(expected)), atol=1e-6, rtol=0)
 
 

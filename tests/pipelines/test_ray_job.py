@@ -8,7 +8,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from ray.job_submission import JobStatus, JobSubmissionClient
@@ -45,7 +44,6 @@ scores:
 decide: {{rules: [{{name: small, keep: num_bytes > 150000}}]}}
 """
 RAY = [sys.executable, "-m", "ray.scripts.scripts"]
-T = TypeVar("T")
 
 
 def free_port() -> int:
@@ -96,7 +94,7 @@ def connect(port: int) -> JobSubmissionClient | None:
         return None
 
 
-def wait_for(find: Callable[[], T | None]) -> T:
+def wait_for[T](find: Callable[[], T | None]) -> T:
     deadline = time.monotonic() + 600
     while (value := find()) is None:
         assert time.monotonic() < deadline

@@ -58,7 +58,7 @@ def assert_equal_checkpoints(ours: Path, theirs: Path) -> None:
             for folder in (ours, theirs)
         )
         assert len(our_tensors) == len(their_tensors) > 0
-        assert all(map(torch.equal, our_tensors, their_tensors))
+        assert all(map(torch.equal, our_tensors, their_tensors, strict=True))
 
 
 def tensors(tree):

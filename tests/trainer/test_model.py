@@ -231,7 +231,12 @@ def test_recomputed_layers_run_twice_and_change_no_gradient(model):
         hook.remove()
     assert len(layer_calls) == 2 * len(model.layers)
     assert all(
-        map(torch.equal, expected_gradients, [parameter.grad for parameter in model.parameters()])
+        map(
+            torch.equal,
+            expected_gradients,
+            [parameter.grad for parameter in model.parameters()],
+            strict=True,
+        )
     )
     model.zero_grad()
 

@@ -108,7 +108,7 @@ def _select(
 
     def sum_over_repeats(counts: np.ndarray) -> int:
         # This uses Python's integers, because sums of pairs may exceed 64 bits.
-        return sum(map(mul, counts.tolist(), repeat_counts))
+        return sum(map(mul, counts.tolist(), repeat_counts, strict=True))
 
     return block, Totals(
         num_documents=num_documents,

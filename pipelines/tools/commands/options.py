@@ -4,7 +4,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Argument, Option
 
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from nextscale.pipelines.recipes.mixture import Mixture
     from nextscale.pipelines.recipes.recipe import Recipe
 
-T = TypeVar("T")
 NOTHING_KEPT = 3  # The exit status of a run that has kept no sample.
 TOKENIZER_HELP = (
     "a built-in name, MODULE:CLASS, '{use: var, weights: PATH}' or a trained .safetensors file"
@@ -95,7 +94,7 @@ def load_mixture(recipe: str, overrides: Sequence[str] | None) -> tuple["Mixture
     return mixture.load_mixture(recipe, overrides or ())
 
 
-def numbers(text: str, type_: Callable[[str], T], name: str) -> tuple[T, ...]:
+def numbers[T](text: str, type_: Callable[[str], T], name: str) -> tuple[T, ...]:
     """Parse the option ``name`` as comma-separated, non-negative numbers. Raises ConfigError."""
     try:
         values = tuple(map(type_, text.split(",")))
@@ -106,7 +105,7 @@ def numbers(text: str, type_: Callable[[str], T], name: str) -> tuple[T, ...]:
     return values
 
 
-def run_confirmed(command: Callable[[bool], T], yes: bool) -> T:
+def run_confirmed[T](command: Callable[[bool], T], yes: bool) -> T:
     """Call ``command(yes)``, and again with True if it needs a confirmation that the user gives.
 
     Raises ConfigError if the user declines, or if the input is not a terminal.

@@ -129,7 +129,7 @@ def create_recipe(
     # The dataset is named after the file, because equal names in one workspace would replace each
     # other's tables.
     dataset = to_name(output.stem) or media
-    sources = list(map(NewSource, name_sources(dataset, paths), paths, layouts))
+    sources = list(map(NewSource, name_sources(dataset, paths), paths, layouts, strict=True))
     notes = _label_notes(sources, lambda source: source.layout.notes)
     if modality.plural != media:
         notes.append(f"{paths[0]} has tables of texts with images: using `init {modality.plural}`")

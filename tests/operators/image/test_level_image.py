@@ -96,5 +96,5 @@ def test_the_sql_condition_predicts_which_images_fit(sizes) -> None:
         predicted = [
             value for (value,) in con.sql(f"SELECT {level.fits_sql} FROM images").fetchall()
         ]
-    assert predicted == list(map(fits, heights.tolist(), widths.tolist()))
+    assert predicted == list(map(fits, heights.tolist(), widths.tolist(), strict=True))
     assert 100 < sum(predicted) < 900

@@ -6,7 +6,7 @@ it, so its checksum is verified.
 
 import json
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -38,8 +38,6 @@ from nextscale.tokenize_offline.protocol import (
     tokenizer_id,
 )
 from nextscale.tokenize_offline.text import TextTokenizer
-
-T = TypeVar("T")
 
 SIDE = 360  # Longer side of an image, in pixels.
 TEXT_CHARACTERS = 4_000
@@ -274,7 +272,7 @@ def _tokenizer_option(recorded: dict[str, Any]) -> str:
     return json.dumps({"use": recorded["class"].lower(), **parameters})
 
 
-def _load_matching(
+def _load_matching[T](
     kind: str,
     expected: str,
     path: str | None,
