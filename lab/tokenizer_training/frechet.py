@@ -4,7 +4,7 @@ The distance depends on the network. It is an FID (Heusel et al. 2017, arXiv:170
 the Inception network of 2015, and it is only comparable for the same images.
 """
 
-import warnings
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -40,23 +40,24 @@ def efficientnet_features(teacher: EfficientNetTeacher) -> FeatureNetwork:
 
 
 def load_inception(path: str | Path, device: str | torch.device = "cpu") -> FeatureNetwork:
-    """Load a TorchScript network from [B, 3, 299, 299] in [-1, 1] to [B, d] or [B, d, 1, 1].
+    """Load an exported network from [B, 3, 299, 299] in [-1, 1] to [B, d] or [B, d, 1, 1].
 
-    Images are resized with antialiased bicubic interpolation, as in clean-fid. The layers of
-    clean-fid's ``inception-2015-12-05.pt`` have this interface, the file itself does not:
+    Images are resized with antialiased bicubic interpolation, as in clean-fid. These lines export
+    the Inception network of the package pytorch-fid:
 
-        torch.jit.load("inception-2015-12-05.pt").layers.save("inception.pt")
+        network = torch.nn.Sequential(*pytorch_fid.inception.InceptionV3().blocks).eval()
+        images = torch.zeros(2, 3, 299, 299)
+        batch_axis = {0: torch.export.Dim.DYNAMIC}
+        program = torch.export.export(network, (images,), dynamic_shapes=[batch_axis])
+        torch.export.save(program, "inception.pt2")
 
-    Raises ConfigError if the file is missing or is not a TorchScript file.
+    Raises ConfigError if the file is missing, or `torch.export` has not written it.
     """
     try:
-        with warnings.catch_warnings():
-            # TorchScript is deprecated, but the Inception network of 2015 has no other format.
-            warnings.filterwarnings("ignore", "`torch.jit", FutureWarning)
-            network = torch.jit.load(str(path), map_location=device).eval()  # type: ignore[no-untyped-call]
-    except (RuntimeError, ValueError) as error:
+        network = torch.export.load(path).module().to(device)
+    except (OSError, RuntimeError, zipfile.BadZipFile) as error:
         reason = str(error).partition("\n")[0]
-        raise ConfigError(f"frechet: {path} cannot be loaded as TorchScript: {reason}") from None
+        raise ConfigError(f"frechet: {path} cannot be loaded with torch.export: {reason}") from None
 
     def extract(pixels: Tensor) -> Tensor:
         resized = F.interpolate(

@@ -150,8 +150,8 @@ class TrainTokenizer:
     held_out_share: float = 0.1
     # Maximum number of held-out images in an evaluation. The seed selects them.
     max_evaluation_images: int = 2_500
-    # Feature network for the Fréchet distance in evaluations: a TorchScript file, or "teacher". If
-    # empty, the distance is not computed.
+    # Feature network for the Fréchet distance in evaluations: a file of `torch.export`, or
+    # "teacher". If empty, the distance is not computed.
     frechet: PathOrName = ""
     # Maximum short side of an image, in pixels. Larger images are downsampled when they are read.
     short_side: int = 1_600

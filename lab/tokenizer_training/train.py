@@ -172,7 +172,7 @@ def _frechet_network(
         return frechet.load_inception(recipe.frechet, ranks.device)
     if not isinstance(teacher, EfficientNetTeacher):
         raise ConfigError(
-            "frechet is teacher, but the teacher is not an EfficientNet: use a TorchScript file"
+            "frechet is teacher, but the teacher is not an EfficientNet: name an exported network"
         )
     return frechet.efficientnet_features(teacher)
 

@@ -23,7 +23,7 @@ log_every: 100
 save_every: 1000
 sample_every: 5000
 evaluate_every: 25000
-# frechet: inception.pt # lab/tokenizer_training/frechet.py explains how to create it.
+# frechet: inception.pt2 # lab/tokenizer_training/frechet.py explains how to create it.
 
 tokenizer:
   semantic_encoder: siglip2
