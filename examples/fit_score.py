@@ -51,7 +51,7 @@ def read_labelled(dataset: nextscale.Dataset, name: str, condition: str):
 def create_classifier() -> LogisticRegression:
     # Both classes have the same weight, because people label defects more often than they occur.
     # The weak regularization suits unit vectors.
-    return LogisticRegression(C=100.0, class_weight="balanced", max_iter=1000)
+    return LogisticRegression(alpha=0.01, class_weight="balanced", max_iter=1000)
 
 
 def cross_validate(vectors, labels, copy_cosine: float):

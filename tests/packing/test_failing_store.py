@@ -293,7 +293,7 @@ def test_transient_faults_of_the_metadata_and_the_index_are_retried(
 
 
 def test_a_truncated_shard_raises_an_error_that_names_the_pack(faults: tuple[str, Faults]) -> None:
-    """The store returns too few bytes for the truncated pack, and refuses later ranges."""
+    """The store returns too few bytes for the truncated pack, and none for later ones."""
     root, _ = faults
     storage = Storage(root)
     packs = open_packs(root)
@@ -305,7 +305,7 @@ def test_a_truncated_shard_raises_an_error_that_names_the_pack(faults: tuple[str
     assert module.read_pack(packs, 5).documents
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 6: only 700 of \d+ bytes"):
         module.read_pack(packs, 6)
-    with pytest.raises(PackError, match=r"shard-000001\.tar, pack 7: the store failed .*range"):
+    with pytest.raises(PackError, match=r"shard-000001\.tar, pack 7: only 0 of \d+ bytes"):
         module.read_pack(packs, 7)
 
 

@@ -180,7 +180,7 @@ def test_no_pack_is_skipped_in_two_epochs_in_a_row(
     size: int, epoch: int, seed: int, data: st.DataObject
 ) -> None:
     # An epoch skips the packs that do not fill its last step.
-    num_read = size - size % data.draw(st.integers(1, size), "packs per step")
+    num_read = size - size % data.draw(st.integers(1, size), label="packs per step")
     first, second = (packs_at(range(num_read), size, e, seed).tolist() for e in (epoch, epoch + 1))
     assert len({*first}) == len({*second}) == num_read
     assert {*first, *second} == {*range(size)}
