@@ -440,7 +440,8 @@ def _gets_trial(operator: Operator) -> bool:
 
 
 def _name_step(operator: Operator, method: str) -> Hashable:
-    return type(operator), repr(operator), method
+    class_: type = type(operator)  # mypy takes the `__hash__` of operators for that of their class.
+    return class_, repr(operator), method
 
 
 def postprocess(operator: Operator, batch: pa.Table, outputs: Sequence[Any]) -> pa.Table:

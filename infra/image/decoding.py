@@ -341,8 +341,8 @@ def _as_array(rgb: Image.Image) -> Pixels:
         stored = pa.array(rgb)
     except ValueError:  # Pillow stores a large image in several blocks, which it cannot export.
         return np.asarray(rgb)
-    padded = np.frombuffer(stored.values.buffers()[1], np.uint8)
-    padded = padded.reshape(rgb.height, rgb.width, 4)
+    values = np.frombuffer(stored.values.buffers()[1], np.uint8)
+    padded = values.reshape(rgb.height, rgb.width, 4)
     return np.asarray(cv2.cvtColor(padded, cv2.COLOR_RGBA2RGB), np.uint8)
 
 

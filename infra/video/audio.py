@@ -79,7 +79,7 @@ def _align(
     first: "av.AudioFrame", others: Iterator["av.AudioFrame"], layout: str, duration_s: float
 ) -> Iterator["av.AudioFrame"]:
     """Resample audio to 48 kHz and a channel layout, and trim or pad it to ``duration_s``."""
-    import av
+    import av.filter
 
     graph = av.filter.Graph()
     graph.link_nodes(

@@ -52,7 +52,7 @@ def is_combed(frame: "av.VideoFrame") -> bool:
 
 def deinterlace(frame: "av.VideoFrame", height: int) -> "av.VideoFrame":
     """Deinterlace a frame that the caller will then scale to ``height`` lines."""
-    import av
+    import av.filter
 
     # For small images, one field has enough lines. Otherwise, the second field is interpolated.
     name, options = ("field", "type=top") if 2 * height <= frame.height else ("yadif", None)

@@ -4,7 +4,6 @@ The distance depends on the network. It is an FID (Heusel et al. 2017, arXiv:170
 the Inception network of 2015, and it is only comparable for the same images.
 """
 
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -53,11 +52,11 @@ def load_inception(path: str | Path, device: str | torch.device = "cpu") -> Feat
 
     Raises ConfigError if the file is missing, or `torch.export` has not written it.
     """
-    try:
-        network = torch.export.load(path).module().to(device)
-    except (OSError, RuntimeError, zipfile.BadZipFile) as error:
-        reason = str(error).partition("\n")[0]
-        raise ConfigError(f"frechet: {path} cannot be loaded with torch.export: {reason}") from None
+    from torch.export.pt2_archive import is_pt2_package
+
+    if not is_pt2_package(str(path)):  # `torch.export.load` would print a traceback.
+        raise ConfigError(f"frechet: {path} cannot be loaded: name a file of `torch.export.save`")
+    network = torch.export.load(path).module().to(device)
 
     def extract(pixels: Tensor) -> Tensor:
         resized = F.interpolate(

@@ -56,4 +56,4 @@ def screen_score(rgb: Pixels) -> float:
     along_edge = np.minimum(dx, dy)
     is_edge = across_edge > _MIN_EDGE
     is_upright = is_edge & (along_edge <= _MAX_SLOPE * across_edge)
-    return math.sqrt(is_flat.mean() * is_upright.sum() / max(is_edge.sum(), 1))
+    return math.sqrt(is_flat.mean() * is_upright.sum() / max(int(is_edge.sum()), 1))

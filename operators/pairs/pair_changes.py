@@ -156,7 +156,8 @@ class PairChanges(Operator):
         editable = None if mask is None else read_mask(mask, compared_size)
         if editable is not None:
             editable = warp(editable.astype(np.uint8), transform, compared_size) > 0
-            scores |= _compare_with_mask(is_large_change[region_ids], editable)
+            is_changed = is_large_change[np.asarray(region_ids, np.int32)]
+            scores |= _compare_with_mask(is_changed, editable)
         return scores
 
     def _find_changed_pixels(

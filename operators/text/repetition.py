@@ -56,7 +56,7 @@ def ngram_fractions(words: "Words") -> dict[str, float]:
     """
     from nextscale.operators.text.words import count_repeated_characters  # This imports Numba.
 
-    num_characters = max(1, words.lengths.sum())
+    num_characters = max(1, int(words.lengths.sum()))
     names = {n: f"top_{n}gram_fraction" for n in TOP}
     names |= {n: f"repeated_{n}gram_fraction" for n in REPEATED}
     return {

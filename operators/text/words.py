@@ -63,7 +63,7 @@ def _split(
         has_letter[word] |= kind == _LETTER
         num_alphanumeric += kind != _SYMBOL
     num_words = word + (lengths[word] > 0)
-    return hashes[:num_words], lengths[:num_words], has_letter.sum(), num_alphanumeric
+    return hashes[:num_words], lengths[:num_words], int(has_letter.sum()), num_alphanumeric
 
 
 @numba.njit(cache=True)
@@ -113,6 +113,6 @@ def count_repeated_characters(
     for start, first in enumerate(firsts):
         is_counted = first == top if is_only_top else counts[first] > 1
         if is_counted:
-            num_characters += lengths[max(start, end) : start + n].sum()
+            num_characters += int(lengths[max(start, end) : start + n].sum())
             end = start + n
     return num_characters

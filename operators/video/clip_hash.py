@@ -78,7 +78,8 @@ def _hash_frames(images: Sequence[Pixels]) -> dict[str, int | bytes]:
     centre = mean_frame[_MARGIN:-_MARGIN, _MARGIN:-_MARGIN]
 
     greys = np.array(
-        [cv2.cvtColor(_shrink(frame, _CHANGES_SIDE), cv2.COLOR_RGB2GRAY) for frame in frames]
+        [cv2.cvtColor(_shrink(frame, _CHANGES_SIDE), cv2.COLOR_RGB2GRAY) for frame in frames],
+        np.float32,
     )
     # Without this normalisation, two clips would be similar just because both fade in.
     greys -= greys.mean(axis=(1, 2), keepdims=True)

@@ -248,4 +248,4 @@ def _hash_video(location: dict[str, Any], size_bytes: int) -> str | None:
     if not is_whole_file or size_bytes > MAX_HASHED_BYTES:
         return None
     with file.open() as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest()  # type: ignore[arg-type]
+        return hashlib.file_digest(opened, "sha256").hexdigest()  # type: ignore[call-overload]

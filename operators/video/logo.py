@@ -68,7 +68,7 @@ def find_fixed_edges(images: Sequence[Pixels]) -> FixedEdges:
     steps = np.linalg.norm(gradients, axis=1)
     is_edge = steps > _MIN_STEP
 
-    directions = (gradients / np.maximum(steps[:, None], 1)).mean(axis=0)
+    directions = (gradients / np.maximum(steps[:, None], 1)).mean(axis=0, dtype=np.float32)
     is_fixed = is_edge.all(axis=0) & (np.linalg.norm(directions, axis=0) > _MIN_AGREEMENT)
     edges_per_image = is_edge.sum() / len(images)
     return FixedEdges(directions * is_fixed, float(is_fixed.sum() / max(edges_per_image, 1)))

@@ -95,7 +95,7 @@ def find_cuts(times: Times, frames: Frames, threshold: float) -> list[Cut]:
         return []
     grids = [cv2.resize(frame, _GRID, interpolation=cv2.INTER_AREA).ravel() for frame in frames]
     cells = np.array(grids, np.float32)
-    changes = np.abs(np.diff(cells, axis=0, prepend=cells[:1])).mean(axis=1)
+    changes = np.abs(np.diff(cells, axis=0, prepend=cells[:1])).mean(axis=1, dtype=np.float32)
     video = _Video(times, frames, cells, changes)
 
     cuts = []

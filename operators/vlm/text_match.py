@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, to_struct
@@ -113,7 +114,7 @@ def score_tokenized(
 
 
 @cache
-def _fit_probe(encoder: ImageFeatures) -> tuple[Features, float]:
+def _fit_probe(encoder: ImageFeatures) -> tuple[NDArray[np.float64], float]:
     """Return the weights [d] and the bias of a ridge regression on the `example_answers`."""
     features = encoder.encode_prompts([*WITHOUT_CONTENT, *WITH_CONTENT]).astype(np.float64)
     labels = np.repeat([1.0, -1.0], [len(WITHOUT_CONTENT), len(WITH_CONTENT)])

@@ -282,7 +282,7 @@ def recaption_images(
     are unusable.
     """
     settings, options = _split_options(Caption, settings, options)
-    sections = _encoder_section(encoder) | {"captions": {"operator": settings}}
+    sections: dict[str, Any] = _encoder_section(encoder) | {"captions": {"operator": settings}}
     sections["documents"] = {"blur_boxes": blur_boxes, "transforms": transforms}
     recipe = _build_recipe(ImageRecipe, **sections, probe={"crop_bars": crop_bars})
     storage = _open(workspace)

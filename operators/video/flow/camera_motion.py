@@ -141,7 +141,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
 
     is_moving = (residual_length > tolerance) & (improvement > 3 * noise) & is_valid
     # A cell moves more clearly if its flow both fits better and differs more from the camera's.
-    evidence = improvement * residual_length / tolerance
+    evidence = np.asarray(improvement * residual_length / tolerance, np.float32)
     objects = _regions(is_moving, width=3, min_area=_MIN_AREA)
     objects = _drop_artefacts(objects, flow, camera_flow, evidence)
 
@@ -194,7 +194,7 @@ def _regions(mask: NDArray[np.bool_], width: int, min_area: float) -> NDArray[np
     areas = statistics[:, cv2.CC_STAT_AREA]
     is_large = areas >= min_area * mask.size
     is_large[0] = False  # Region 0 is the background.
-    return np.asarray(np.where(is_large[regions], regions, 0), np.int32)
+    return np.asarray(np.where(is_large[np.asarray(regions, np.int32)], regions, 0), np.int32)
 
 
 def _drop_artefacts(

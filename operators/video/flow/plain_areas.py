@@ -113,7 +113,9 @@ def _outline_flow(is_plain: Mask, is_moving: Mask, flow: FlowField) -> FlowField
     its outline moves, or if it covers more than half of the frame.
     """
     # The edge of the frame is a part of the outline that does not move.
-    num_areas, areas = cv2.connectedComponents(np.pad(is_plain, 1).astype(np.uint8), connectivity=4)
+    padded = np.pad(is_plain, 1).astype(np.uint8)
+    num_areas, labels = cv2.connectedComponents(padded, connectivity=4)
+    areas = np.asarray(labels, np.int32)
     # Give each cell next to an area that area's number, and all other cells 0.
     outlines = cv2.dilate(areas.astype(np.float32), np.ones((3, 3), np.uint8)).astype(np.int32)
     outlines[areas > 0] = 0

@@ -185,7 +185,7 @@ def compare(hashes: Hashes, sizes: Integers, radius: int) -> Integers:
     crowded = rows[bucket_ends - rows - 1 > REACH]
     pairs = [np.stack([crowded, crowded])]
 
-    for offset in range(1, min(REACH + 1, sizes.max(initial=0))):
+    for offset in range(1, min(REACH + 1, int(sizes.max(initial=0)))):
         rows = rows[rows + offset < bucket_ends[rows]]
         distances = np.bitwise_count(hashes[rows] ^ hashes[rows + offset])
         similar = rows[distances <= radius]

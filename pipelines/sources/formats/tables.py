@@ -152,11 +152,12 @@ def find_file(source: Source, uri: str) -> File | None:
 def table_reader(source: Source, options: TableOptions, **settings: Any) -> Source:
     """Return a source with which `read_table` reads other tables in the folder of ``source``."""
     settings |= {field.name: getattr(options, field.name) for field in fields(TableOptions)}
+    settings.setdefault("path", source.storage.root)
     return Source(
         name=source.name,
         kind="parquet",  # `read_table` chooses the container by the table's extension.
         max_expansion=source.max_expansion,
-        **{"path": source.storage.root} | settings,
+        **settings,
     )
 
 

@@ -43,5 +43,5 @@ def test_files_that_are_not_exported_networks_are_rejected(tmp_path: Path) -> No
     (tmp_path / "text.pt2").write_text("text")
     torch.save({"weight": torch.zeros(1)}, tmp_path / "weights.pt")
     for name in ("missing.pt2", "text.pt2", "weights.pt"):
-        with pytest.raises(ConfigError, match=f"{name} cannot be loaded with torch.export"):
+        with pytest.raises(ConfigError, match=f"{name} cannot be loaded: name a file"):
             load_inception(tmp_path / name)

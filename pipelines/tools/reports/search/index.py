@@ -207,7 +207,7 @@ def _create_index(storage: Storage, tables: Sequence[TableRecord], column: str) 
     # The centroid of a tiny list would resemble a single image, and survive its takedown.
     _, assignments = kmeans.assign(sample)
     lists, sizes = np.unique(assignments, return_counts=True)
-    is_large_enough = sizes >= min(_MIN_POINTS, sizes.max())
+    is_large_enough = sizes >= min(_MIN_POINTS, int(sizes.max()))
     centres = kmeans.centroids[lists[is_large_enough]]
 
     name = f"IVF{len(centres)},SQ8"

@@ -533,7 +533,7 @@ def estimate_lines(
     for heading, (name, units) in COLUMNS.items():
         totals = [getattr(phase, name) for phase in phases]
         cells = [format_range(total, units) for total in totals]
-        cells.append("" if name in ROW_COUNTS else format_range(sum(totals), units))
+        cells.append("" if name in ROW_COUNTS else format_range(sum(totals, ZERO), units))
         if any(total.any() for total in totals):
             columns.append([heading, *cells])
 
