@@ -38,7 +38,8 @@ PACKAGES = {
         "aiohttp",
     ],
     "datatrove": ["datatrove[io,processing]==0.10.1", "spacy", "orjson"],
-    "nemo-curator": ["nemo-curator==1.4.0", "nvidia-dali-cuda120"],
+    # NeMo Curator only declares Python up to 3.13.
+    "nemo-curator": ["nemo-curator==1.4.0", "nvidia-dali-cuda120", "--ignore-requires-python"],
 }
 SHARES_PACKAGES = ("nemo-curator",)  # It then runs on the same PyTorch and Ray as we do.
 SMALL = 0.1

@@ -318,7 +318,9 @@ def test_a_photo_is_held_out_at_all_levels():
     write_photos(range(10), side=128)
     write_recipe("photos", hold_out=0.4)
     large = {"name": "large", "recipe": "photos.yaml", "level": 128}
-    mix(write_mixture("all", "photos", large, size=1_500))
+    # The split depends on the bytes that Pillow writes, and may leave few photos for training.
+    small = {"name": "photos", "max_epochs": 100}
+    mix(write_mixture("all", small, large, size=1_500))
     small_held_out, large_held_out = pictures_by_size("all-validation")
     assert small_held_out == large_held_out
     assert pictures_by_size("all") == [{*range(10)} - small_held_out] * 2

@@ -95,7 +95,9 @@ def test_labels_and_overrides_apply_to_new_decisions(server):
 @pytest.mark.promise
 def test_overrides_early_rules_and_mixtures_run_no_network_again(facts, server):
     def read_shards():
-        return {path: path.read_bytes() for path in Path("workspace/packs").rglob("*.tar")}
+        # Parquet files name the version of PyArrow, so equal inputs may give another folder `v-…`.
+        paths = Path("workspace/packs").rglob("*.tar")
+        return {(path.parent.parent.name, path.name, path.read_bytes()) for path in paths}
 
     shards = read_shards()
     outcomes_sql = "SELECT key, status, reason, caption FROM results WHERE dataset = 'reviewed'"
