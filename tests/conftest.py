@@ -197,6 +197,11 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
     return result
 
 
+def pytest_unconfigure() -> None:
+    """Let Python free the hidden objects, because Triton would list its own as leaks."""
+    gc.unfreeze()
+
+
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """End with one line for each reason of skipped tests, instead of one for each test."""
     files = defaultdict(list)

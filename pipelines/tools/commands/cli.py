@@ -62,10 +62,16 @@ OTHER_NAMES = {
 }
 
 
+def _skip_last_collection() -> None:
+    """Keep Python from scanning all modules before it exits."""
+    if "triton" not in sys.modules:  # Triton 3.9 would list its objects as leaks, in 25 lines.
+        gc.freeze()
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and return its exit status. A user's mistake prints one line and gives 2."""
     if argv is None:  # The process exists only for this command.
-        atexit.register(gc.freeze)  # Python would otherwise scan all modules before it exits.
+        atexit.register(_skip_last_collection)
         tolerate_closed_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
     root = create_commands()

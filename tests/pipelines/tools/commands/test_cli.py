@@ -226,6 +226,15 @@ def test_a_missing_package_is_reported_with_its_extra():
         assert f"{package} is not installed: {install_command(extra)}" in message
 
 
+@pytest.mark.integration
+def test_a_command_that_has_imported_triton_ends_without_a_list_of_leaks():
+    pytest.importorskip("triton")
+    code = "import triton; from nextscale.pipelines.tools.commands.cli import main; main()"
+    process = subprocess.run([sys.executable, "-c", code, "--version"], capture_output=True)
+    assert nextscale.__version__.encode() in process.stdout
+    assert process.stderr == b""
+
+
 def test_the_extras_contain_the_packages_that_messages_name():
     project = tomllib.loads((Path(__file__).parents[4] / "pyproject.toml").read_text())
     distributions = {**packages_distributions(), "vllm": ["vllm"]}  # It has its own environment.
