@@ -366,7 +366,13 @@ def test_loader_workers_can_compute_the_layout_of_packs(packs: Packs) -> None:
     def collate(pack: Any) -> Sequence:
         return layout(pack.segments, packs.metadata.vocabulary)
 
-    loader = DataLoader(PackStream(packs), batch_size=None, num_workers=2, collate_fn=collate)
+    loader = DataLoader(
+        PackStream(packs),
+        batch_size=None,
+        num_workers=2,
+        collate_fn=collate,
+        multiprocessing_context="fork",
+    )
     assert [s.token_ids[0] for s in loader] == list(range(NUM_PACKS))
     assert len(loader) == NUM_PACKS
 
@@ -396,7 +402,13 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: boo
     gc.collect()  # This prevents an automatic collection before the worker starts.
     inherited = weakref.ref(cycle)
     del cycle
-    loader = DataLoader(dataset, batch_size=None, num_workers=1, collate_fn=find_survivors)
+    loader = DataLoader(
+        dataset,
+        batch_size=None,
+        num_workers=1,
+        collate_fn=find_survivors,
+        multiprocessing_context="fork",
+    )
     # In the worker, the inherited garbage survives, and its own garbage is freed.
     assert next(iter(loader)) == (True, False)
     gc.collect()

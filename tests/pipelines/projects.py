@@ -36,12 +36,12 @@ def save_recipe(name, kind="folder", source=None, **sections):
     return f"{name}.yaml"
 
 
-def save_image(path, seed, side=64, caption=None):
+def save_image(path, seed, side=64, caption=None, **options):
     """Write smooth random colours. Images with one seed and different sides are near-duplicates."""
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     cells = np.random.default_rng(seed).integers(30, 225, (6, 6, 3), np.uint8)
     image = Image.fromarray(cells).resize((256, 256), Image.Resampling.BICUBIC)
-    image.resize((side, side)).save(path)
+    image.resize((side, side)).save(path, **options)
     if caption:
         Path(path).with_suffix(".txt").write_text(caption)
 

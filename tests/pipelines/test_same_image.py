@@ -47,7 +47,8 @@ def sections(request):
 
 def save_images(folder, numbers, suffix="png", side=96):
     for number in numbers:
-        save_image(f"{folder}/{number}.{suffix}", number, side, f"Colours {number}")
+        # These patterns have so little detail that the default quality changes up to 6 bits.
+        save_image(f"{folder}/{number}.{suffix}", number, side, f"Colours {number}", quality=98)
 
 
 def save_recoloured(source, target):

@@ -301,7 +301,7 @@ def test_copies_in_two_datasets_stay_on_one_side_of_the_split_as_the_source_grow
     """Each picture has a copy in both datasets, and an early rule hides the other dataset's."""
     languages = {"first": ("en", "fr"), "second": ("de", "it")}
     hold_out = dict.fromkeys(DATASETS, 0.3)
-    history = [Night(list(new), languages, 0, hold_out) for new in (range(4, 20), range(20, 36))]
+    history = [Night(list(new), languages, 0, hold_out) for new in (range(4, 32), range(32, 44))]
     nights, _ = replay(tmp_path / "project", history)
     trained, held_out = (families_in(nights[-1][split]) for split in ("training", "validation"))
     assert trained

@@ -257,7 +257,8 @@ def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool
             "documents, or remove the component"
         )
     if not totals.num_repeats and has_where:
-        raise ConfigError(f"component {component.name}: `where` leaves no document: relax it")
+        fix = "relax it, or lower `hold_out`" if component.held_out else "relax it"
+        raise ConfigError(f"component {component.name}: `where` leaves no document: {fix}")
     if not totals.num_repeats and component.held_out:
         raise ConfigError(
             f"{component.name}: `hold_out` leaves no document for training: lower it, or keep more "

@@ -57,7 +57,8 @@ def test_tokens_keep_a_lower_level_of_their_own():
 
 def test_packs_without_held_out_documents_are_complete():
     train = {"steps": 1, "model": TINY_MODEL, "restrict_text_vocabulary": True}
-    recipe = save_recipe("photos", tokenize={}, pack={}, hold_out=0.5, train=train)
+    split = {"hold_out": 0.5, "hold_out_by": "caption"}  # The files' bytes change with Pillow.
+    recipe = save_recipe("photos", tokenize={}, pack={}, train=train, **split)
     command("pack", recipe)
     assert select("SELECT DISTINCT pack_set FROM packs") == ["photos-64", "photos-64-validation"]
 
