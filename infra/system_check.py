@@ -14,7 +14,7 @@ import sysconfig
 
 PYTHON_VERSION = "3.14"  # Ray and ONNX Runtime publish no wheels for later versions.
 MIN_GLIBC = "2.28"
-MIN_MACOS = "14.0"
+MIN_MACOS = "15.0"
 WINDOWS_PROBLEM = "Windows is not supported: run `wsl --install`, and install nextscale in WSL 2"
 
 

@@ -114,8 +114,8 @@ def run_vllm(operator: RequestParameters) -> Iterator[str]:
 def _find_cause(log: str) -> str:
     """Return the first exception in vLLM's log with its next line, or else the last line."""
     lines = [line.partition(") ")[2] if line.startswith("(") else line for line in log.split("\n")]
-    # A warning may quote an exception that vLLM has survived.
-    lines = [line.strip() for line in lines if not line.startswith(("WARNING", "INFO"))]
+    # A warning may quote an exception that vLLM has survived, and a traceback indents source code.
+    lines = [line.strip() for line in lines if not line.startswith(("WARNING", "INFO", "    "))]
     lines = [line for line in lines if line] or ["it has printed no error"]
     starts = [number for number, line in enumerate(lines) if "Error: " in line or "error: " in line]
     start = starts[0] if starts else len(lines) - 1

@@ -49,9 +49,9 @@ def test_the_pins_do_not_resolve_on_refused_systems(target):
     [
         ("Linux", "x86_64", "2.28", ""),
         ("Linux", "aarch64", "2.41", ""),
-        ("Darwin", "arm64", "14.0", ""),
+        ("Darwin", "arm64", "15.0", ""),
         ("Darwin", "arm64", "26.1.2", ""),
-        ("Darwin", "arm64", "13.7.1", "update to macOS 14"),
+        ("Darwin", "arm64", "14.7.1", "update to macOS 15"),
         ("Darwin", "x86_64", "15.1", "use a Linux container"),
         ("Linux", "x86_64", "2.17", "use a container"),
         ("Linux", "x86_64", "", "use a container"),

@@ -315,7 +315,8 @@ def test_the_loaders_workers_read_from_a_store_that_fails(faults: tuple[str, Fau
 
     # Four of the first six requests for shards fail, each in another way.
     injected.queue = ["500", "", "reset", "cut", "", "flip"]
-    loader = DataLoader(PackStream(open_packs(root)), batch_size=None, num_workers=2)
+    stream = PackStream(open_packs(root))
+    loader = DataLoader(stream, batch_size=None, num_workers=2, multiprocessing_context="fork")
     assert [pack.index for pack in loader] == list(range(NUM_PACKS))
     assert not injected.queue
 

@@ -65,6 +65,7 @@ class Job:
             collate_fn=attrgetter("index"),
             num_workers=self.num_workers,
             persistent_workers=self.is_persistent,
+            multiprocessing_context="fork" if self.num_workers else None,
             generator=torch.Generator().manual_seed(0),  # Scripts set the same seed at each start.
         )
 

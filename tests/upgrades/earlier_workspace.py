@@ -96,3 +96,12 @@ def sum_weights() -> dict[str, float]:
     """Return the sum of each tensor of the loaded `MODEL`, by its name."""
     tensors = load_model(MODEL).state_dict()
     return {name: float(tensor.double().sum()) for name, tensor in tensors.items()}
+
+
+def read_shards():
+    """Return the table, the name and the bytes of each shard.
+
+    Parquet files name the version of PyArrow, so equal inputs may give another folder `v-…`.
+    """
+    paths = Path("workspace/packs").rglob("*.tar")
+    return {(path.parent.parent.name, path.name, path.read_bytes()) for path in paths}

@@ -1,11 +1,13 @@
 """Everything that commit d499ec73 has stored opens whole: tables, packs, exports and models."""
 
+import io
 import re
 import tarfile
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from PIL import Image
 
 import nextscale
 from nextscale.examples.own_tokenizer import MosaicNetwork
@@ -25,30 +27,33 @@ def format_number():
     return 9
 
 
-def read_shards():
-    return {path: path.read_bytes() for path in Path("workspace/packs").rglob("*.tar")}
-
-
 def read_export():
-    """Return the exported files by their names, without the positions that a takedown shifts."""
+    """Return the exported files by their names, without the positions that a takedown shifts.
+
+    A PNG is given by its pixels, because its compression depends on the version of Pillow.
+    """
     members = {}
     for path in EXPORT.rglob("*.tar"):
         with tarfile.open(path) as tar:
             for member in tar:
-                members[re.sub(r"-\d+", "", member.name)] = tar.extractfile(member).read()
+                content = tar.extractfile(member).read()
+                if content.startswith(b"\x89PNG"):
+                    image = Image.open(io.BytesIO(content))
+                    content = image.size, image.tobytes()
+                members[re.sub(r"-\d+", "", member.name)] = content
     return members
 
 
 @pytest.mark.promise
 @pytest.mark.usefixtures("without_summaries")
 def test_datasets_and_mixtures_compute_nothing_and_keep_their_shards(server):
-    shards = read_shards()
+    shards = earlier.read_shards()
     with patch.object(MosaicNetwork, "encode", side_effect=AssertionError("it is encoded again")):
         for recipe in ("photos", "reviewed", "best", "unified"):
             command("pack", f"{recipe}.yaml")
     assert not Path(SCORED_KEYS).exists()
     assert server.answered == []
-    assert read_shards() == shards
+    assert earlier.read_shards() == shards
     assert select("SELECT count(*) FROM documents WHERE dataset = 'notes'") == [30]
 
 

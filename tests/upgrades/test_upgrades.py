@@ -94,12 +94,7 @@ def test_labels_and_overrides_apply_to_new_decisions(server):
 @pytest.mark.usefixtures("without_summaries")
 @pytest.mark.promise
 def test_overrides_early_rules_and_mixtures_run_no_network_again(facts, server):
-    def read_shards():
-        # Parquet files name the version of PyArrow, so equal inputs may give another folder `v-…`.
-        paths = Path("workspace/packs").rglob("*.tar")
-        return {(path.parent.parent.name, path.name, path.read_bytes()) for path in paths}
-
-    shards = read_shards()
+    shards = earlier.read_shards()
     outcomes_sql = "SELECT key, status, reason, caption FROM results WHERE dataset = 'reviewed'"
     statuses = [row[:2] for row in select(outcomes_sql)]
     upgrade_workspace(Storage("workspace"), parallel_map)
@@ -114,7 +109,7 @@ def test_overrides_early_rules_and_mixtures_run_no_network_again(facts, server):
             command("pack", f"{recipe}.yaml")
     assert not Path(SCORED_KEYS).exists()
     assert server.answered == []
-    assert read_shards() == shards
+    assert earlier.read_shards() == shards
 
     outcomes = select(outcomes_sql)
     assert [row[:2] for row in outcomes] == statuses
