@@ -28,7 +28,6 @@ import numpy as np
 import torch
 import yaml
 from PIL import Image
-from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
 
 from nextscale.infra import config
 from nextscale.infra.image.pixels import Pixels, decode
@@ -39,6 +38,7 @@ from nextscale.lab.diffusion.training import (
     train_decoder,
 )
 from nextscale.lab.tokenizer_training.images import NamedImage, random_crop, resize_to_schedule
+from nextscale.lab.tokenizer_training.perceptual import load_lpips
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.metrics import mse, psnr_db
@@ -113,7 +113,7 @@ def compare(test: Path, output: Path) -> None:
     """Print the mean quality of both decoders."""
     torch.set_num_threads(1)
     decoder = diffusion.load(output)
-    lpips = LearnedPerceptualImagePatchSimilarity("alex")
+    lpips = load_lpips("alex")
     quality: dict[str, list[list[float]]] = {}
     for path in sorted(test.glob("*.png")):
         schedule, original = resize_to_schedule(NamedImage("", np.array(Image.open(path))), 256)

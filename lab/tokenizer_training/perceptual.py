@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
+from unittest.mock import patch
 
 import torch
 import torch.nn.functional as F
@@ -108,11 +110,8 @@ def load_perceptual(
 
         network = FeatureDistance(resnet, layer_outputs)
     else:
-        # torchmetrics takes a second to import, and few trainings use LPIPS.
-        from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
-
         try:
-            network = LearnedPerceptualImagePatchSimilarity("vgg").net
+            network = load_lpips("vgg")
         except OSError as error:  # This includes the errors of urllib.
             raise ConfigError(
                 f"VGG-16 cannot be downloaded ({error}): put vgg16-397923af.pth into "
@@ -121,3 +120,13 @@ def load_perceptual(
 
     # Convolutions are fastest with channels last.
     return network.to(device).to(memory_format=torch.channels_last)
+
+
+def load_lpips(backbone: Literal["vgg", "alex"]) -> PerceptualDistance:
+    """Return LPIPS. Raises OSError if the weights of the backbone cannot be downloaded."""
+    # torchmetrics takes a second to import, and few trainings use LPIPS.
+    from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
+
+    # The weights inside of torchmetrics 1.9 have a format that `weights_only` no longer reads.
+    with patch("torch.load", partial(torch.load, weights_only=False)):
+        return LearnedPerceptualImagePatchSimilarity(backbone).net

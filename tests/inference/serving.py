@@ -5,12 +5,13 @@ import os
 import shutil
 import subprocess
 import sys
-import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+
+import requests
 
 from nextscale.infra.networks.hub import find_checkpoint
 from nextscale.tests.clusters.servers import free_ports, install_component, unavailable, wait_until
@@ -34,10 +35,9 @@ def serve(command: list[Any], environment: dict[str, str] | None = None) -> Iter
     def is_ready() -> bool:
         assert server.poll() is None, "the server has stopped"
         try:
-            urllib.request.urlopen(f"{address}/health", timeout=10).close()
+            return requests.get(f"{address}/health", timeout=10).ok
         except OSError:
             return False
-        return True
 
     command = [*command, "--host", "127.0.0.1", "--port", str(port)]
     with subprocess.Popen(command, env=environment) as server:
