@@ -126,6 +126,7 @@ def prepare_energon(folder: str) -> Callable[..., Iterable[Any]]:
     from megatron import energon
 
     arguments = "--non-interactive --split-ratio 1,0,0 --sample-type CrudeWebdataset".split()
+    arguments += ["--exclude", "parquet"]  # Energon 8 would read the index instead of the shards.
     program = Path(sys.executable).with_name("energon")
     subprocess.run([program, "prepare", *arguments, folder], check=True, capture_output=True)
     example = sys.modules["example"] = ModuleType("example")  # dataclasses look the module up

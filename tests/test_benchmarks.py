@@ -337,7 +337,7 @@ def embedded_crops(
     images = tmp_path_factory.mktemp("crops")
     photograph = Image.open(jpegs / "astronaut.jpg")
     corners = np.random.default_rng(0).integers(photograph.width - 64, size=(1000, 2))
-    for number, (left, top) in enumerate(corners):
+    for number, (left, top) in enumerate(corners.tolist()):
         photograph.crop((left, top, left + 64, top + 64)).save(images / f"{number:03}.jpg")
     return embed_images(images, tiny_encoder, tmp_path_factory.mktemp("embedded"))
 
