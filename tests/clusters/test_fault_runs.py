@@ -37,6 +37,7 @@ NUM_STEPS = 24
 CHECKPOINT_EVERY = 4
 CLARITY = {"name": "heuristics", "operators": ["clarity"], "pool": POOL}
 TOKENS = {
+    "tokenizer": "nextscale",
     "documents": {"level": 64, "pool": POOL},
     "tokenize": {"operator": {"level": 64}, "pool": POOL},
 }
