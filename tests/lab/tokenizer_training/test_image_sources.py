@@ -153,9 +153,10 @@ def test_random_batches_reuse_each_row_group_for_many_images(
         return original(self, group, columns=columns)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", counted)
-    # A row group has 64 rows. The cache holds the four groups of a step, and two more.
+    # A row group has 64 rows. The cache holds the four groups of a step, and the four that the
+    # prefetched steps may need while a thread waits for a core.
     row_group_bytes = 64 * len(jpeg(0))
-    images = open_images(documents=[table], short_side=1_000, cache_bytes=6 * row_group_bytes)
+    images = open_images(documents=[table], short_side=1_000, cache_bytes=8 * row_group_bytes)
     draw_counts = Counter[int]()
     learning = Learning(batch_size=4, level_512_share=0.0)
     original_rgb = DecodedImages.rgb
