@@ -4,12 +4,10 @@ import ast
 import re
 import tomllib
 import warnings
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
-from packaging.version import Version
 
 from nextscale.infra.image.pillow_settings import decoding
 from nextscale.pipelines.engine.dataflow import without_deprecation
@@ -20,7 +18,6 @@ FOLDERS = "infra operators tokenize_offline packing trainer pipelines lab exampl
 HIDDEN = {
     # The tests below check the bounds for these two.
     "pipelines/engine/dataflow.py": ["'`ray_remote_args` is deprecated .* in Ray 2.64'"],
-    "lab/tokenizer_training/frechet.py": ["'`torch.jit', FutureWarning"],
     # DeepSpeed calls these functions, and we do not.
     "trainer/engine.py": ["'.*(all_gather_into|reduce_scatter)_tensor', FutureWarning"],
     # These categories are not for deprecations.
@@ -73,11 +70,6 @@ def test_the_bound_excludes_the_ray_that_removes_our_retry_options(ray_session):
 
     with without_deprecation():
         dataset.map_batches(lambda batch: batch, max_retries=1)
-
-
-def test_the_bound_excludes_an_untested_pytorch_for_torchscript():
-    tested = Version(version("torch"))
-    assert not is_allowed("torch", f"{tested.major}.{tested.minor + 1}", extra="lab")
 
 
 @pytest.mark.parametrize("options", [{"concurrency": 1}, {"ray_remote_args_fn": dict}])
