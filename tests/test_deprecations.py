@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 FOLDERS = "infra operators tokenize_offline packing trainer pipelines lab examples benchmarks docs"
 # These are all filters that hide warnings outside of the tests, by file.
 HIDDEN = {
-    # The tests below check the bounds for these two.
+    # A test below checks the bound for this one.
     "pipelines/engine/dataflow.py": ["'`ray_remote_args` is deprecated .* in Ray 2.64'"],
     # DeepSpeed calls these functions, and we do not.
     "trainer/engine.py": ["'.*(all_gather_into|reduce_scatter)_tensor', FutureWarning"],
