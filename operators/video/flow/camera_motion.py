@@ -190,11 +190,12 @@ def _regions(mask: NDArray[np.bool_], width: int, min_area: float) -> NDArray[np
     kernel = np.ones((width, width), np.uint8)
     closed = cv2.morphologyEx(mask.astype(np.uint8), cv2.MORPH_CLOSE, np.ones((3, 3), np.uint8))
     opened = cv2.morphologyEx(closed, cv2.MORPH_OPEN, kernel)
-    _, regions, statistics, _ = cv2.connectedComponentsWithStats(opened, connectivity=8)
+    _, labels, statistics, _ = cv2.connectedComponentsWithStats(opened, connectivity=8)
+    regions = np.asarray(labels, np.int32)
     areas = statistics[:, cv2.CC_STAT_AREA]
     is_large = areas >= min_area * mask.size
     is_large[0] = False  # Region 0 is the background.
-    return np.asarray(np.where(is_large[np.asarray(regions, np.int32)], regions, 0), np.int32)
+    return np.where(is_large[regions], regions, 0)
 
 
 def _drop_artefacts(
