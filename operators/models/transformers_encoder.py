@@ -5,6 +5,7 @@ the weights.
 """
 
 import json
+import platform
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ import transformers
 from numpy.typing import ArrayLike, NDArray
 from PIL import Image
 from torch import Tensor
-from torch.nn.functional import normalize
+from torch.nn.functional import interpolate, normalize
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
@@ -25,6 +26,8 @@ from nextscale.operators.models.fixed_batches import Network
 
 _IMAGE_TOWER = 0
 _TEXT_TOWER = 1
+# PyTorch's interpolation modes by Pillow's codes, which processors save as `resample`.
+_MODES = {Image.Resampling.BILINEAR: "bilinear", Image.Resampling.BICUBIC: "bicubic"}
 
 # The classes of both towers by `model_type`. Only SigLIP 2's NaFlex variants have the type siglip2.
 CLASSES = {
@@ -37,10 +40,12 @@ CLASSES = {
 
 def model_type(folder: Path) -> str | None:
     """Return the type of a model, or None if it is not in the format of transformers."""
-    path = folder / "config.json"
-    if not path.exists():
-        return None
-    return json.loads(path.read_text(encoding="utf-8")).get("model_type")
+    return _read_json(folder / "config.json").get("model_type")
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    """Return the settings in a JSON file. A missing file has none."""
+    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
 
 
 def load_processor(folder: Path) -> Callable[..., Any]:
@@ -60,9 +65,9 @@ def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
     Most models get resized pixels [3, h, w], which are normalised later on the device. SigLIP 2's
     variable-resolution (NaFlex) models get a sequence of patches instead.
     """
-    processor = _read_processor(folder)
-    if _is_plain_resize(processor):
-        return partial(_resize_pixels, processor)
+    plain_resize = _find_plain_resize(folder)
+    if plain_resize is not None:
+        return plain_resize
 
     process = load_processor(folder)
 
@@ -80,20 +85,40 @@ def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
     return patches if model_type(folder) == "siglip2" else pixels
 
 
-def _is_plain_resize(processor: Any) -> bool:
-    """Return whether a processor only resizes with torchvision, apart from normalising."""
-    # Other classes may add steps of their own.
-    is_siglip = type(processor).__name__ == "SiglipImageProcessor"
-    return is_siglip and processor.do_resize and not (processor.do_center_crop or processor.do_pad)
+def _find_plain_resize(folder: Path) -> Callable[[Pixels], Pixels] | None:
+    """Return a function with the same pixels as a model's processor, if that only resizes.
 
-
-def _resize_pixels(processor: Any, rgb: Pixels) -> Pixels:
-    """Return the same pixels [3, h, w] as a processor that `_is_plain_resize`, in less time.
-
-    Calling the processor would copy the image three times, and reorder its channels twice.
+    Loading the processor takes each worker seconds, and calling it copies an image three times.
     """
-    channels_last = torch.tensor(rgb).permute(2, 0, 1)
-    resized = processor.resize(channels_last, processor.size, processor.resample)
+    settings = _read_processor_settings(folder)
+    # Other classes may add steps of their own.
+    is_siglip = settings.get("image_processor_type") == "SiglipImageProcessor"
+    has_other_steps = settings.get("do_center_crop") or settings.get("do_pad")
+    if not is_siglip or has_other_steps or not settings.get("do_resize") or not _resizes_uint8():
+        return None
+
+    match settings:
+        case {"size": {"height": height, "width": width}, "resample": code} if code in _MODES:
+            return partial(_resize_pixels, size=(height, width), mode=_MODES[code])
+    return None
+
+
+def _read_processor_settings(folder: Path) -> dict[str, Any]:
+    """Return the saved settings of a model's image processor, from the file that has priority."""
+    nested = _read_json(folder / "processor_config.json").get("image_processor")
+    return nested or _read_json(folder / "preprocessor_config.json")
+
+
+def _resizes_uint8() -> bool:
+    """Return whether torchvision resizes uint8 pixels on this CPU without converting to floats."""
+    has_avx = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+    return has_avx or platform.machine() in ("aarch64", "arm64")
+
+
+def _resize_pixels(rgb: Pixels, size: tuple[int, int], mode: str) -> Pixels:
+    """Resize an image [h, w, 3] to pixels [3, height, width], exactly as torchvision does."""
+    channels_last = torch.tensor(rgb[None]).permute(0, 3, 1, 2)
+    [resized] = interpolate(channels_last, size, mode=mode, antialias=True)
     return np.ascontiguousarray(resized.numpy())
 
 

@@ -73,7 +73,16 @@ def test_each_architecture_gives_the_same_features_as_transformers(
 
 
 @pytest.mark.parametrize(
-    "options", [{"resample": 2}, {"resample": 3}, {"do_center_crop": True, "crop_size": 128}]
+    "options",
+    [
+        {"resample": 0},
+        {"resample": 2},
+        {"resample": 3},
+        {"size": {"height": 96, "width": 160}},
+        {"size": {"shortest_edge": 32}},
+        {"do_resize": False},
+        {"do_center_crop": True, "crop_size": 128},
+    ],
 )
 def test_the_input_of_siglip_equals_the_pixels_of_its_processor(options, tmp_path):
     processor = transformers.SiglipImageProcessor(**options)
@@ -86,6 +95,28 @@ def test_the_input_of_siglip_equals_the_pixels_of_its_processor(options, tmp_pat
         pixels = np.asarray(prepare(rgb))
         np.testing.assert_array_equal(pixels, np.asarray(inputs["pixel_values"][0]), strict=True)
         assert pixels.flags.c_contiguous
+
+
+def test_a_plain_resize_does_not_load_the_processor(tmp_path):
+    transformers.SiglipImageProcessor().save_pretrained(tmp_path)
+    with patch.object(
+        transformers.AutoImageProcessor, "from_pretrained", side_effect=AssertionError
+    ):
+        pixels = load_image_input(tmp_path)(np.zeros((30, 40, 3), np.uint8))
+    assert np.shape(pixels) == (3, 224, 224)
+
+
+def test_nested_processor_settings_have_priority_as_in_transformers(tmp_path):
+    transformers.SiglipImageProcessor().save_pretrained(tmp_path)
+    nested = transformers.SiglipImageProcessor(size={"height": 32, "width": 48}).to_json_string()
+    (tmp_path / "processor_config.json").write_text(f'{{"image_processor": {nested}}}')
+    rgb = np.random.default_rng(0).integers(0, 256, (90, 120, 3), np.uint8)
+
+    processor = transformers.AutoImageProcessor.from_pretrained(tmp_path)
+    inputs = processor(Image.fromarray(rgb), do_rescale=False, do_normalize=False)
+    pixels = np.asarray(load_image_input(tmp_path)(rgb))
+    assert pixels.shape == (3, 32, 48)
+    np.testing.assert_array_equal(pixels, np.asarray(inputs["pixel_values"][0]))
 
 
 @pytest.mark.integration
