@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import reduce
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -198,10 +199,11 @@ def _measure_line_contrast(strips: Pixels) -> NDArray[np.float32]:
     contrasts = []
     for height in _LETTER_HEIGHTS:
         distance = height // 2 + 3
-        above = np.roll(background, distance, axis=0)
-        below = np.roll(background, -distance, axis=0)
+        wrapped = cv2.copyMakeBorder(background, distance, distance, 0, 0, cv2.BORDER_WRAP)
+        above = wrapped[: -2 * distance]
+        below = wrapped[2 * distance :]
         contrasts.append(cv2.blur(strokes, (1, height)) - np.maximum(above, below))
-    return np.asarray(np.max(contrasts, axis=0), np.float32)
+    return np.asarray(reduce(np.maximum, contrasts), np.float32)
 
 
 def _join_strips(rgb: Pixels) -> Pixels:

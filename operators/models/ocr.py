@@ -66,9 +66,9 @@ def load_ocr(min_score: float, min_box_score: float = 0.5, min_line_width: int =
             "Global.width_height_ratio": -1,  # Only pad images below 30 pixels.
             "Det.limit_side_len": 32,  # This is the network's stride, so images are not enlarged.
             "Det.box_thresh": min_box_score,
-            # None selects the same values as the default lists, which are slow to convert.
-            "Det.mean": None,
-            "Det.std": None,
+            # The defaults repeat these values for each channel, which NumPy applies more slowly.
+            "Det.mean": 0.5,
+            "Det.std": 0.5,
             "Rec.rec_img_shape": [3, 48, min_line_width],
             "Rec.model_path": str(models / _RECOGNIZER),
             "EngineConfig.onnxruntime.intra_op_num_threads": 1,
