@@ -13,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import explain_loading
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.tokenize_offline.latent.architectures import VIDEO_CLASSES, Autoencoder
+from nextscale.tokenize_offline.latent.bf16_encoder import Bf16Encoder, is_supported
 from nextscale.tokenize_offline.published.autoencoder import speed_up
 
 
@@ -41,8 +42,15 @@ class AutoencoderNetwork:
         if class_name == "AutoencoderKL":
             speed_up(self.network)
 
+    @cached_property
+    def _bf16_encoder(self) -> Bf16Encoder:
+        return Bf16Encoder(self.network)
+
     def encode(self, pixels: Tensor) -> Tensor:
         """Return the most likely latents [B, C, h, w] of pixels [B, 3, H, W] in [-1, 1]."""
+        if torch.is_autocast_enabled(pixels.device.type) and is_supported(self.network):
+            return self._bf16_encoder(pixels)
+
         pixels = pixels.contiguous()
         if self.has_time_axis:
             pixels = pixels[:, :, None]  # An image is a video with one frame.
