@@ -409,10 +409,27 @@ class _Cache:
             keys, values = memory[..., : self.length, :]
             keys[:, :, -num_new:] = to_batch(key)
             values[:, :, -num_new:] = to_batch(value)
-            attended = F.scaled_dot_product_attention(
-                to_batch(query), keys, values, attn_mask=visible[:, None], enable_gqa=True
-            )
+            attended = _attend_to_cache(to_batch(query), keys, values, visible)
             return attended.transpose(0, 1).flatten(1, 2)
 
         attends: list[Attend] = [partial(attend, memory) for memory in self.memory]
         return self.model.run(x.flatten(0, 1), positions.flatten(0, 1), attends).view(x.shape)
+
+
+def _attend_to_cache(query: Tensor, keys: Tensor, values: Tensor, visible: Tensor) -> Tensor:
+    """Compute grouped-query attention, and return [B, heads, n, head_dim].
+
+    Args:
+        query: [B, heads, n, head_dim].
+        keys: [B, kv heads, length, head_dim].
+        values: [B, kv heads, length, head_dim].
+        visible: [B, n or 1, length], which columns each position attends to.
+    """
+    mask = visible[:, None]
+    if visible.shape[1] > 1:
+        return F.scaled_dot_product_attention(query, keys, values, mask, enable_gqa=True)
+
+    # With a mask, the fused kernels of most GPUs need as many heads of queries as of keys.
+    batch_size, num_kv_heads, _, head_dim = keys.shape
+    grouped = query.reshape(batch_size, num_kv_heads, -1, head_dim)
+    return F.scaled_dot_product_attention(grouped, keys, values, mask).reshape(query.shape)
