@@ -26,9 +26,11 @@ import nextscale
 from benchmarks.gpu.media import write_clips, write_tars
 from benchmarks.gpu.networks import PLAIN_SIGLIP_ROWS, load_plain_siglip, to_plain_input
 from benchmarks.gpu.setup import DEVICE, Setup, print_rates, print_row
+from nextscale.infra.tables.accounting import padded_fraction
 
 ROOT = Path(nextscale.__path__[0])
 HEURISTIC_RULES = ("small", "ruined_jpeg", "ruined_tones", "blurred", "too_long", "still")
+TABLES_WITH_NETWORKS = ("scores/", "frames/", "captions/", "tokens/")
 CAPTION_SENTENCES = 12
 TRAINING_STEPS = 3
 
@@ -109,7 +111,7 @@ def _pack(setup: Setup, recipe: dict[str, Any], folder: Path) -> dict[str, dict[
     runs = {run["table"]: run for run in map(json.loads, output.splitlines())}
     print_row(f"{folder.name}: from files to packs, s", f"{duration_s:.0f}")
     for table, run in runs.items():
-        if run["network_rows"] and run["units"]:
+        if table.startswith(TABLES_WITH_NETWORKS) and run["units"]:
             rate = run["rows_computed"] / _count_working_s(run)
             note = _describe_phase(run, samples)
             print_row(f"{folder.name}: `{table}`, rows/s", f"{rate:,.1f}", note=note)
@@ -130,7 +132,7 @@ def _describe_phase(run: dict[str, Any], samples: Sequence[Sample]) -> str:
     if not active:
         return text
     busy = statistics.mean(sample.busy for sample in during[active[0] : active[-1] + 1])
-    return f"{text}; GPU busy {busy:.0%}, padding {run['padded_rows'] / run['network_rows']:.0%}"
+    return f"{text}; GPU busy {busy:.0%}, padding {padded_fraction(run):.0%}"
 
 
 def _train(folder: Path) -> None:
