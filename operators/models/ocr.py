@@ -13,6 +13,7 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import cache_models
+from nextscale.infra.telemetry import without_telemetry
 
 _DETECTOR = "PP-OCRv6_det_small.onnx"
 _RECOGNIZER = "PP-OCRv6_rec_small.onnx"
@@ -54,6 +55,8 @@ def load_ocr(min_score: float, min_box_score: float = 0.5, min_line_width: int =
         min_box_score: Minimum confidence of a detected text box, from 0 to 1.
         min_line_width: Lines are resized to 48 rows, and padded to this width, in pixels.
     """
+    with without_telemetry:  # ONNX Runtime reads its variable once, when it is imported.
+        import onnxruntime  # noqa: F401
     from rapidocr import RapidOCR
 
     models = _find_models_folder()
