@@ -31,6 +31,7 @@ from nextscale.infra.global_settings import RAY_JOB, STORE_WAIT, STORE_WAIT_S
 from nextscale.infra.imported_code import list_imports
 from nextscale.infra.store.providers import store_variables
 from nextscale.infra.tables.leases import release_all
+from nextscale.infra.telemetry import telemetry_variables, without_telemetry
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +64,6 @@ START_TIMEOUT_S = 300  # Ray starts in seconds, but a busy machine may need minu
 RECONNECT_TIMEOUT_VARIABLE = "RAY_gcs_rpc_server_reconnect_timeout_s"
 RAY_SETTINGS = {
     RECONNECT_TIMEOUT_VARIABLE: "120",
-    "RAY_USAGE_STATS_ENABLED": "0",
     # By default, Ray retries a task forever if it runs out of memory. The engine needs some retries
     # to find the cause.
     "RAY_task_oom_retries": "40",
@@ -114,6 +114,7 @@ def session(
 
         is_new = not ray.is_initialized()
         if is_new:
+            restore.enter_context(without_telemetry)
             restore.enter_context(_new_session(address, num_cpus, secrets, modules))
         if address if is_new else nodes.has_autoscaler():
             restore.enter_context(nodes.expect_more(wait_s))
@@ -237,7 +238,7 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
     Raises ConfigError if the cluster cannot be joined.
     """
     job_environment = json.loads(os.environ.get(RAY_JOB, "{}")).get("runtime_env") or {}
-    environment = ENVIRONMENT | _hub_token() | store_variables()
+    environment = ENVIRONMENT | telemetry_variables() | _hub_token() | store_variables()
     environment |= {
         name: value
         for name, value in os.environ.items()

@@ -34,6 +34,7 @@ from nextscale.examples.demo.folders import DemoFile
 from nextscale.infra import waiting
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.telemetry import OPT_OUTS
 from nextscale.pipelines.engine import in_process, session
 from nextscale.pipelines.engine.unit_types import Summary, Unit
 from nextscale.pipelines.engine.workers import UnitWorker
@@ -64,6 +65,7 @@ settings.register_profile(
 settings.load_profile("untimed")
 
 keep_traffic_local()
+os.environ.update(OPT_OUTS)  # Tests also start libraries themselves, such as ONNX Runtime.
 
 # Images for containers often set this. Hundreds of processes would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

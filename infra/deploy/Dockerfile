@@ -30,7 +30,9 @@ RUN useradd --create-home --uid 1000 nextscale
 USER 1000
 WORKDIR /home/nextscale
 
-ENV RAY_USAGE_STATS_ENABLED=0
+# No library reports to its maker, even if KubeRay or `vllm serve` starts it (see SECURITY.md).
+ENV GCSFS_NO_TELEMETRY=1 HF_HUB_DISABLE_TELEMETRY=1 ORT_DISABLE_TELEMETRY=1 \
+    RAY_USAGE_STATS_ENABLED=0 VLLM_NO_USAGE_STATS=1 WANDB_ERROR_REPORTING=false
 # GKE mounts NVIDIA's driver here. NVIDIA's own container runtime reads the capabilities.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=$PATH:/usr/local/nvidia/bin \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility

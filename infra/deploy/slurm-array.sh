@@ -14,6 +14,8 @@ log=$PWD/ray-${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID.log # apart from the out
 port=${NEXTSCALE_PORT:-6379}
 silence_s=120 # after which workers replace a head
 starts_left=10 # Ray gives up after 30 s, so a busy node gets five minutes.
+# Without a terminal, `ray start` would report to Ray's makers without asking.
+export RAY_USAGE_STATS_ENABLED=${RAY_USAGE_STATS_ENABLED:-0}
 # The tasks share a secret, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 

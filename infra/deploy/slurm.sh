@@ -10,6 +10,8 @@ set -euo pipefail
 bin=$PWD/.venv/bin
 head=${SLURMD_NODENAME:?submit this script with sbatch}
 address=$head:6379
+# Without a terminal, `ray start` would report to Ray's makers without asking.
+export RAY_USAGE_STATS_ENABLED=${RAY_USAGE_STATS_ENABLED:-0}
 # Nodes of one job share a secret of their own, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')

@@ -20,6 +20,7 @@ from safetensors import SafetensorError, safe_open
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.memory import file_stamp
+from nextscale.infra.telemetry import without_telemetry
 
 CONFIGS = ("config.json", "open_clip_config.json")  # The names in transformers and in open_clip.
 SETTINGS = ("*.json", "*.jinja", "*.model", "merges.txt", "vocab.txt")
@@ -197,11 +198,15 @@ def _is_damaged(file: Path) -> bool:
 
 @contextmanager
 def explain_download(name: str) -> Iterator[None]:
-    """Convert any error in the download of model ``name`` to a ConfigError that suggests a fix."""
+    """Convert any error in the download of model ``name`` to a ConfigError that suggests a fix.
+
+    The block's requests have no telemetry.
+    """
     from huggingface_hub import constants, errors
 
     try:
-        yield
+        with without_telemetry:
+            yield
     except Exception as error:  # The HTTP client and the transfer library share no base class.
         causes = [cause for cause in (error, error.__cause__) if cause is not None]
         http_errors = [cause for cause in causes if isinstance(cause, errors.HfHubHTTPError)]

@@ -16,9 +16,11 @@ from google.auth.exceptions import GoogleAuthError, TransportError
 from nextscale.infra.store.cloud import NO_ANSWER, CloudClient, Entry, summarize_error
 from nextscale.infra.store.providers import GCS, GOOGLE_KEY, GOOGLE_KEY_FILE
 from nextscale.infra.store.refusals import credentials_error
+from nextscale.infra.telemetry import GCS_OPT_OUT
 
 CLOSE_TIMEOUT_S = 0.5
 CANCELLED = 499  # Google's APIs give this status to a request that was not completed.
+USAGE_HEADER = "X-Goog-Storage-Gcsfs-Features"  # It names the calling framework and the platform.
 
 
 def connect(scheme: str) -> CloudClient:
@@ -34,6 +36,13 @@ class _Driver(GCSFileSystem):
         if status == CANCELLED:  # gcsfs 2026.12 would report a write or a deletion as successful.
             raise ConnectionAbortedError("the request was cancelled")
         return status, *answer
+
+    def _get_headers(self, *args: Any, **kwargs: Any) -> dict[str, str]:
+        """Leave out the telemetry. A pack's reader may run outside of `without_telemetry`."""
+        headers: dict[str, str] = super()._get_headers(*args, **kwargs)
+        if GCS_OPT_OUT not in os.environ:
+            headers.pop(USAGE_HEADER, None)
+        return headers
 
     @staticmethod
     def close_session(loop: Any, session: Any, asynchronous: bool = False) -> None:

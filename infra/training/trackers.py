@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
+from nextscale.infra.telemetry import without_telemetry
 
 Sample = NDArray[np.uint8] | str
 """An image [height, width, 3] or a text."""
@@ -134,9 +135,10 @@ def check_wandb(project: str) -> None:
         ) from None
 
     try:
-        is_online = wandb.setup().settings.mode in ("online", "shared")
-        wandb.Settings(project=project)  # This validates the project's name.
-        is_ready = not is_online or wandb.run or wandb.login(prompt=False, verify=False)
+        with without_telemetry:
+            is_online = wandb.setup().settings.mode in ("online", "shared")
+            wandb.Settings(project=project)  # This validates the project's name.
+            is_ready = not is_online or wandb.run or wandb.login(prompt=False, verify=False)
     except (wandb.Error, ValueError) as error:
         raise ConfigError(f"wandb_project is {project}: {' '.join(str(error).split())}") from None
     if not is_ready:
@@ -164,15 +166,16 @@ class WeightsAndBiases:
         if not (self._is_resumed and id_file.exists()):
             id_file.write_text(uuid.uuid4().hex[:16])
 
-        run = wandb.init(
-            project=self._project,
-            id=id_file.read_text().strip(),
-            resume="allow",
-            reinit="create_new",  # The calling program may have a run of its own.
-            dir=self._output,
-            config=self._settings,
-            settings=wandb.Settings(quiet=True, finish_timeout=_FINISH_TIMEOUT_S),
-        )
+        with without_telemetry:
+            run = wandb.init(
+                project=self._project,
+                id=id_file.read_text().strip(),
+                resume="allow",
+                reinit="create_new",  # The calling program may have a run of its own.
+                dir=self._output,
+                config=self._settings,
+                settings=wandb.Settings(quiet=True, finish_timeout=_FINISH_TIMEOUT_S),
+            )
         # wandb's built-in step cannot decrease, so it would drop steps that a resumed run repeats.
         run.define_metric("*", step_metric="step")
         return run

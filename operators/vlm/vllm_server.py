@@ -22,11 +22,14 @@ from typing import Any
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import without_revision
 from nextscale.infra.recipe_paths import as_written
+from nextscale.infra.telemetry import telemetry_variables
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.vlm.chat_completions import list_models
 from nextscale.operators.vlm.request import RequestParameters
 
 POLL_S = 0.5
+# vLLM only starts if a request of the maximum length fits. Qwen3-VL-8B would need 36 GiB for it.
+DEFAULT_ARGUMENTS = {"max_model_len": "auto"}
 # The shell restarts the server once it has answered, which the file "$0" shows. Its background job
 # ends all of vLLM's processes when the pipe closes, which also happens if this process is killed.
 _SUPERVISOR = """
@@ -63,7 +66,7 @@ def vllm_command(operator: RequestParameters, port: int) -> list[str]:
     command = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve"]
     command += [without_revision(operator.model), "--served-model-name", as_written(operator.model)]
     command += ["--host", "127.0.0.1", "--port", str(port), "--disable-uvicorn-access-log"]
-    return command + list(_to_options(operator.vllm_arguments))
+    return command + list(_to_options(DEFAULT_ARGUMENTS | operator.vllm_arguments))
 
 
 def _to_options(arguments: Mapping[str, Any]) -> Iterator[str]:
@@ -86,7 +89,8 @@ def run_vllm(operator: RequestParameters) -> Iterator[str]:
         _, port = listener.getsockname()
     url = f"http://127.0.0.1:{port}/v1"
     endpoint = replace(operator, base_url=url, api_key_env=None)
-    environment = {name: value for name, value in os.environ.items() if name != "VLLM_API_KEY"}
+    environment = os.environ | telemetry_variables()
+    environment.pop("VLLM_API_KEY", None)
 
     with tempfile.TemporaryDirectory() as folder, open(f"{folder}/log", "w+") as log:
         ready_file = f"{folder}/ready"

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from types import ModuleType
 
 from nextscale.infra.networks.memory import release_models
+from nextscale.infra.telemetry import without_telemetry
 
 MIN_SECONDS = 20.0  # Twice the startup time of Ray and a PyTorch worker.
 WAIT_S = 600.0  # How long to wait for the nodes of a cluster by default.
@@ -67,7 +68,7 @@ def lazy_session(
     is_ray_job = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ  # `ray job submit` sets it.
     if is_ray_job and num_cpus is None:
         address = address or "auto"
-    with ExitStack() as block:
+    with without_telemetry, ExitStack() as block:
         block.callback(release_models)
         _session = _Session(address, num_cpus, secrets, modules, wait_s, block)
         try:

@@ -26,6 +26,7 @@ from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
 from nextscale.infra.plain_text import for_terminal
 from nextscale.infra.standard_streams import tolerate_closed_streams
+from nextscale.infra.telemetry import without_telemetry
 from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.tools.commands import build, edits, look, model, packs, workspace
@@ -82,7 +83,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         reject_windows()
         # `root.main` would handle interrupts and closed pipes in its own way.
-        with _interrupt_at_sigterm(), root.make_context("nextscale", arguments) as ctx:
+        with (
+            without_telemetry,
+            _interrupt_at_sigterm(),
+            root.make_context("nextscale", arguments) as ctx,
+        ):
             return root.invoke(ctx) or 0
     except typer.Exit as stop:  # The help or the version has been printed.
         return stop.exit_code

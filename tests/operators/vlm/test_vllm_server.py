@@ -52,6 +52,26 @@ def test_the_engine_arguments_become_options():
     assert caption.gpus_per_engine == 2
 
 
+def test_the_context_fits_the_gpu_unless_a_recipe_sets_its_length():
+    assert " ".join(vllm_command(CAPTION, 80)).endswith("--max-model-len auto")
+    command = vllm_command(replace(CAPTION, engine_kwargs={"max_model_len": 8192}), 80)
+    assert command[-2:] == ["--max-model-len", "8192"]
+    assert "auto" not in command
+
+
+@pytest.mark.parametrize(("users_value", "expected"), [(None, "1"), ("0", "0")])
+def test_a_server_sends_no_usage_statistics_by_default(monkeypatch, users_value, expected):
+    def start(*_, env, **__):
+        raise InterruptedError(env["VLLM_NO_USAGE_STATS"])
+
+    monkeypatch.delenv("VLLM_NO_USAGE_STATS", raising=False)
+    if users_value:
+        monkeypatch.setenv("VLLM_NO_USAGE_STATS", users_value)
+    monkeypatch.setattr(subprocess, "Popen", start)
+    with pytest.raises(InterruptedError, match=expected), run_vllm(CAPTION):
+        pass
+
+
 @pytest.mark.parametrize(
     "settings", [{"model": "lab/m@v2"}, {"revision": "v2"}, {"engine_kwargs": {"revision": "v2"}}]
 )
