@@ -12,6 +12,7 @@ from nextscale.infra.errors import FailedRowsError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.tables.answer_files import PIXELS_PREFIX
 from nextscale.infra.tables.answer_store import Row
+from nextscale.infra.tables.migrations.old_answers import add_memory_settings
 from nextscale.operators.vlm.answer_watch import MAX_BLOCK, MIN_USABLE
 from nextscale.operators.vlm.asker import Asker, Reply
 from nextscale.operators.vlm.request import Question, RequestParameters
@@ -36,7 +37,7 @@ class Asked(NamedTuple):
 def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[AnswerKey, list[Row]]:
     """Return `StoredAnswers.find_history` for questions. The caller must then save ``stored``."""
     histories = stored.find_history({question.key for question, _ in asked})
-    _add_undeclared_answers(stored, asked, histories)
+    _copy_equivalent_answers(stored, asked, histories)
     for question, sample_id in asked:
         # Without the hash of a file, only a sample's id leads a takedown to the answer.
         rows = histories[question.key]
@@ -45,7 +46,8 @@ def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[Answer
             stored.add_copy(rows[0], str(sample_id))
 
     unanswered = [item for item in asked if not histories[item.question.key]]
-    for index, row in stored.migrated.find([question for question, _ in unanswered]):
+    earlier_questions = [_with_earlier_key(question) for question, _ in unanswered]
+    for index, row in stored.migrated.find(earlier_questions):
         question, sample_id = unanswered[index]
         hashes = (*question.key.content_hashes, *row["content_hashes"])
         key = question.key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)
@@ -53,25 +55,44 @@ def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[Answer
     return histories
 
 
-def _add_undeclared_answers(
+def _with_earlier_key(question: Question) -> Question:
+    """Return a question whose key also covers vLLM's memory settings, as in earlier versions."""
+    settings = add_memory_settings(question.engine_settings, question.memory_settings)
+    return replace(question, engine_settings=settings)
+
+
+def _list_equivalent_keys(question: Question) -> set[AnswerKey]:
+    """Return a question's other keys: an earlier version's, and those without `answers_as`."""
+    variants = [_with_earlier_key(question)] if question.memory_settings else []
+    if question.answers_as:
+        variants += [replace(variant, answers_as=None) for variant in (question, *variants)]
+    return {variant.key for variant in variants}
+
+
+def _copy_equivalent_answers(
     stored: StoredAnswers, asked: Sequence[Asked], histories: dict[AnswerKey, list[Row]]
 ) -> None:
-    """Copy the answers that the model of `answers_as` has given before a recipe declared it."""
-    unanswered = {
-        item.question.key: (item, replace(item.question, answers_as=None).key)
-        for item in asked
-        if item.question.answers_as and not histories[item.question.key]
-    }
-    if not unanswered:
+    """Copy the answers under `_list_equivalent_keys` to the questions that have no history."""
+    unanswered = {item.question.key: item for item in asked if not histories[item.question.key]}
+    other_keys = {key: _list_equivalent_keys(item.question) for key, item in unanswered.items()}
+    all_other_keys = set().union(*other_keys.values())
+    if not all_other_keys:
         return
-    undeclared = stored.find_history({key for _, key in unanswered.values()})
-    for key, ((question, sample_id), undeclared_key) in unanswered.items():
-        for row in without_discarded(undeclared[undeclared_key]):
-            # An answer under the name of an alias may come from any model.
-            if (row["model"] or question.answers_as) == question.answers_as:
+    other_histories = stored.find_history(all_other_keys)
+    for key, (question, sample_id) in unanswered.items():
+        rows = without_discarded(row for other in other_keys[key] for row in other_histories[other])
+        for row in sorted(rows, key=lambda row: row["unix_s"]):  # The oldest answer is used.
+            if _is_from_declared_model(row, question):
                 hashes = tuple(row["content_hashes"])
                 new_key = key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)
                 histories[key].append(stored.add(new_key, Answer.from_row(row), sample_id))
+
+
+def _is_from_declared_model(row: Row, question: Question) -> bool:
+    """Return whether an answer fits `answers_as`. Without it, an alias may stand for any model."""
+    if not question.answers_as or row["question"] == _with_earlier_key(question).key.question:
+        return True
+    return bool((row["model"] or question.answers_as) == question.answers_as)
 
 
 def for_next_attempt(item: Asked, history: Iterable[Row]) -> Asked:

@@ -41,6 +41,12 @@ SPEED_SETTINGS = frozenset(
     "disable_log_stats".split()
 )
 """Settings of vLLM that do not change its answers."""
+MEMORY_SETTINGS = frozenset(
+    "max_model_len limit_mm_per_prompt kv_cache_memory_bytes num_gpu_blocks_override "
+    "enable_extensible_kv_cache kv_offloading_size mm_processor_cache_gb skip_mm_profiling "
+    "cudagraph_capture_sizes max_cudagraph_capture_size".split()
+)
+"""Settings that fit vLLM into a GPU. They limit the size of requests, but change no answer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,7 +107,8 @@ class RequestParameters(Endpoint, Operator):
     # Device for `transformers`: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
     batch_rows: int = 8  # Maximum number of questions that `transformers` answers at once.
-    # Arguments of `vllm serve` for the engine `vllm`, such as {max_model_len: 8192}.
+    # Arguments of `vllm serve` for the engine `vllm`, such as {tensor_parallel_size: 2}. The
+    # default `max_model_len` is `auto`. Settings for speed and memory keep the stored answers.
     engine_kwargs: dict[str, Any] = field(default_factory=dict, hash=False)
     engines: int = 1  # Number of vLLM engines. Each has its own copy of the model, on one node.
     accelerator_type: str | None = None  # The GPU type that vLLM's engines need, as Ray names it.
@@ -272,8 +279,9 @@ class RequestParameters(Endpoint, Operator):
             return self.checkpoint.identity
         if self.engine != "vllm":
             return ""
+        ignored = SPEED_SETTINGS | MEMORY_SETTINGS
         settings = {
-            name: value for name, value in self.vllm_arguments.items() if name not in SPEED_SETTINGS
+            name: value for name, value in self.vllm_arguments.items() if name not in ignored
         }
         return json.dumps(settings, sort_keys=True)
 
@@ -314,6 +322,9 @@ class RequestParameters(Endpoint, Operator):
             short_side=self.side_of(style),
             field_names={**self.rename, **left_out},
             answers_as=self.answers_as,
+            memory_settings={
+                name: value for name, value in self.engine_kwargs.items() if name in MEMORY_SETTINGS
+            },
         )
 
     def request_text(
@@ -376,6 +387,8 @@ class Question:
     field_names: Mapping[str, str | None] = field(default_factory=dict)
     answers_as: str | None = None  # The model that must answer, if the request has an alias.
     attempt: int = 0  # The number of answers that retries have discarded. It is not in the key.
+    # The engine's `MEMORY_SETTINGS`. They are not in the key, but find the answers of earlier keys.
+    memory_settings: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
     @property
     def max_tokens(self) -> int:

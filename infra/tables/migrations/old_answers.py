@@ -1,8 +1,10 @@
 """Find paid results under the keys of earlier formats.
 
-No migration can convert these keys, because they cover decoded pixels or lack a row's id.
+No migration can convert these keys, because they cover decoded pixels or a recipe's settings, or
+lack a row's id.
 """
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -60,6 +62,16 @@ class OldAnswers:
         for key, row in found.items():
             index, limit = candidates[key]
             yield index, row | {"max_tokens": limit}
+
+
+def add_memory_settings(
+    engine_settings: tuple[str, ...], memory_settings: Mapping[str, Any]
+) -> tuple[str, ...]:
+    """Return a question's ``engine_settings`` as up to 0.4.0, with vLLM's memory settings."""
+    if not memory_settings:
+        return engine_settings
+    engine, arguments = engine_settings
+    return engine, json.dumps({**json.loads(arguments), **memory_settings}, sort_keys=True)
 
 
 def name_image_question(subject: str, settings: Mapping[str, Any], draw: Sequence[Any]) -> str:

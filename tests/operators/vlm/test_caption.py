@@ -605,9 +605,37 @@ def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: Store
         }
 
     assert keys_of(engine_kwargs={"gpu_memory_utilization": 0.8}) == keys
+    memory = {"max_model_len": 8192, "kv_cache_memory_bytes": 2**33, "mm_processor_cache_gb": 0}
+    assert keys_of(engine_kwargs=memory) == keys
     assert keys_of(engine_kwargs={"quantization": "fp8"}).isdisjoint(keys)
     openai = {"engine": "openai", "base_url": "http://127.0.0.1:9"}
     assert keys_of(**openai).isdisjoint(keys)
+
+
+@pytest.mark.parametrize(
+    ("earlier_alias", "alias", "answered_by"),
+    [(None, None, "qwen"), (None, "qwen-2", "qwen-2"), ("qwen-2", "qwen-2", "qwen")],
+)
+def test_answers_whose_keys_have_memory_settings_are_still_found(
+    stored: StoredAnswers, earlier_alias: str | None, alias: str | None, answered_by: str
+) -> None:
+    settings = {"max_model_len": 8192, "dtype": "half", "max_num_seqs": 4}
+    caption = Caption(engine="vllm", model="qwen", engine_kwargs=settings, answers_as=alias)
+    batch = rows([noise(0), noise(1)])
+    # Version 0.4.0 has stored the answers with these settings, and a retry has discarded one.
+    earlier_settings = ("vllm", '{"dtype": "half", "max_model_len": 8192}')
+    for row, question in caption.questions(batch):
+        earlier = dataclasses.replace(
+            question, engine_settings=earlier_settings, answers_as=earlier_alias
+        )
+        stored.add(earlier.key, Answer("A grey harbour.", 3, "stop", model=answered_by), None)
+        if row == 1:
+            stored.discard([earlier.key])
+    assert error_types(caption(batch)) == [None, "not_answered"]
+
+    # The answer now also has the new key, so another GPU's settings find it too.
+    smaller = dataclasses.replace(caption, engine_kwargs=settings | {"max_model_len": 4096})
+    assert error_types(smaller(batch)) == [None, "not_answered"]
 
 
 def test_the_fingerprint_only_depends_on_settings_that_change_answers() -> None:
@@ -615,6 +643,7 @@ def test_the_fingerprint_only_depends_on_settings_that_change_answers() -> None:
         return canonical(Caption(engine="vllm", model="qwen", **settings))
 
     assert described() == described(engine_kwargs={"max_num_seqs": 4})
+    assert described() == described(engine_kwargs={"max_model_len": 8192})
     different = [
         {"engine_kwargs": {"dtype": "half"}},
         {"styles": STYLES[:1]},
