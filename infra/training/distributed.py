@@ -141,11 +141,13 @@ def join_ranks(device: str = "auto", num_threads: int | None = None) -> Iterator
 
     is_new = not distributed.is_initialized()
     backend = "nccl" if chosen.type == "cuda" else "gloo"
+    # NCCL ignores `set_device`, and would otherwise take the GPU with the number of the rank.
+    gpu = chosen if chosen.type == "cuda" else None
     if is_new and "RANK" in os.environ:
-        distributed.init_process_group(backend, timeout=TIMEOUT)
+        distributed.init_process_group(backend, timeout=TIMEOUT, device_id=gpu)
     elif is_new:  # An in-memory store does not need a free port.
         store = torch._C._distributed_c10d.HashStore()
-        distributed.init_process_group(backend, store=store, rank=0, world_size=1)
+        distributed.init_process_group(backend, store=store, rank=0, world_size=1, device_id=gpu)
 
     rank = distributed.get_rank()
     size = distributed.get_world_size()

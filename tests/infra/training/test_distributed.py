@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch import distributed
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.devices import choose_device
@@ -115,3 +116,37 @@ def test_the_threads_of_a_training_do_not_outlast_it() -> None:
     with join_ranks("cpu", num_threads=before + 2):
         assert torch.get_num_threads() == before + 2
     assert torch.get_num_threads() == before
+
+
+@pytest.mark.skipif(not distributed.is_nccl_available(), reason="PyTorch was built without NCCL")
+def test_pytorch_creates_nccl_on_the_chosen_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    def create_backend(*arguments: object) -> None:
+        raise InterruptedError(str(arguments[-1]))
+
+    pretend_two_gpus(monkeypatch)
+    monkeypatch.setattr(distributed.distributed_c10d, "ProcessGroupNCCL2", create_backend)
+    monkeypatch.setattr(distributed.distributed_c10d._world, "group_count", 0)  # It is restored.
+    with pytest.raises(InterruptedError, match="cuda:1"), join_ranks("cuda:1"):
+        pass
+
+
+@pytest.mark.parametrize("variables", [{}, {"RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1"}])
+def test_the_process_group_is_bound_to_the_chosen_gpu(
+    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]
+) -> None:
+    def init_process_group(backend: str, device_id: torch.device, **_: object) -> None:
+        raise InterruptedError(f"{backend} on {device_id}")
+
+    pretend_two_gpus(monkeypatch)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(distributed, "init_process_group", init_process_group)
+    with pytest.raises(InterruptedError, match="nccl on cuda:1"), join_ranks("cuda:1"):
+        pass
+
+
+def pretend_two_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (torch.cuda, torch.accelerator):
+        monkeypatch.setattr(module, "is_available", lambda: True)
+        monkeypatch.setattr(module, "device_count", lambda: 2)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
