@@ -19,6 +19,8 @@ From format 9 on, it also has an export of `photos`, the exported `MODEL`, and t
 
     notes       texts
     unified     a mixture of `reviewed`, `clips` and `notes`, with the state of a stream in `FACTS`
+
+From the archive ``10-tags`` on, `reviewed` and `unified` have a tag, and a takedown follows both.
 """
 
 import json
@@ -27,6 +29,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
+import nextscale
 from nextscale.packing.packs import Pack
 from nextscale.trainer.export import load_model
 from tests.pipelines.projects import select
@@ -56,6 +59,14 @@ LABELLED = 5
 UNLICENSED = (50, 51)
 DROPPED_IN_FILE = 55
 RECAPTIONED_IN_FILE = 59
+FORGOTTEN_IN_TAGS = 62
+
+DATASET_TAG = "dataset_v1"
+MIXTURE_TAG = "mixture_v1"
+TAGGED_PACKS = {
+    f"reviewed.yaml@{DATASET_TAG}": f"workspace/packs/reviewed-64@{DATASET_TAG}",
+    f"unified.yaml@{MIXTURE_TAG}": f"workspace/packs/unified@{MIXTURE_TAG}",
+}
 
 CORRECTED_CAPTION = "A person has corrected this caption."
 LABEL = "pretty"
@@ -63,7 +74,7 @@ MODEL = "model"
 STREAMED_PACKS = "workspace/packs/unified"
 
 
-def unpack(folder: Path, server_url: str, format_number: int = 7) -> dict[str, Any]:
+def unpack(folder: Path, server_url: str, format_number: int | str = 7) -> dict[str, Any]:
     """Unpack an archive, point its recipes to a server, and return its `FACTS`."""
     with tarfile.open(ARCHIVES / f"format-{format_number}.tar.xz") as archive:
         # The archive is ours, and any other filter resolves each path several times.
@@ -90,6 +101,19 @@ def read_results(dataset: str) -> dict[str, Any]:
 def describe_pack(pack: Pack) -> list[Any]:
     """Return the number of a pack and the ids of its documents, as JSON values."""
     return [pack.index, [document.doc_id for document in pack.documents]]
+
+
+def read_tags() -> dict[str, Any]:
+    """Return the results and the packs of each tagged recipe, as JSON values."""
+    sql = "SELECT dataset, key, status, reason, caption, doc_id FROM results ORDER BY ALL"
+    tags = {}
+    for recipe, path in TAGGED_PACKS.items():
+        with nextscale.connect(recipe) as connection:
+            results = list(map(list, connection.sql(sql).fetchall()))
+        packs = nextscale.open_packs(path)
+        described = [describe_pack(packs[index]) for index in range(len(packs))]
+        tags[recipe] = {"results": results, "packs": described}
+    return tags
 
 
 def sum_weights() -> dict[str, float]:

@@ -263,7 +263,8 @@ def test_an_upgrade_is_refused_during_a_run_and_marks_all_sources():
 
 def test_each_format_has_an_archive():
     archives = {path.name for path in earlier.ARCHIVES.glob("*.tar.xz")}
-    assert archives == {f"format-{number}.tar.xz" for number in range(OLDEST_FORMAT, FORMAT + 1)}
+    names = (*range(OLDEST_FORMAT, FORMAT + 1), "10-tags")
+    assert archives == {f"format-{name}.tar.xz" for name in names}
 
 
 @pytest.mark.parametrize("format_number", [8])

@@ -4,7 +4,8 @@ Run this in the repository, once the code has the format N:
 
     python -m tests.upgrades.write_workspace
 
-Never write an existing archive again with newer code. `earlier_workspace` describes the content.
+Never write an existing archive again with newer code. For a further archive of the same format, pass
+a name such as ``10-tags``. `earlier_workspace` describes the content.
 """
 
 import getpass
@@ -233,8 +234,11 @@ def write_workspace(server: StandIn) -> None:
     for dataset in ("clips", "painted", "edits"):
         run("curate", f"{dataset}.yaml")
     run("pack", "best.yaml")
-    run("pack", "reviewed.yaml")
-    run("pack", "unified.yaml")
+    run("pack", "reviewed.yaml", "--tag", earlier.DATASET_TAG)
+    run("pack", "unified.yaml", "--tag", earlier.MIXTURE_TAG)
+    run("forget", "reviewed.yaml", "--where", f"caption = 'Alt text {earlier.FORGOTTEN_IN_TAGS}'")
+    for recipe in ("reviewed", "best", "unified"):
+        run("pack", f"{recipe}.yaml")
     Path(SCORED_KEYS).unlink()
     run("estimate", "estimated.yaml", "--rows", "20")
     server.max_answers = len(server.answered) + NUM_ANSWERS_BEFORE_STOP
@@ -263,7 +267,8 @@ def remove_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def main() -> None:
-    archive_path = earlier.ARCHIVES / f"format-{FORMAT}.tar.xz"
+    [name] = sys.argv[1:] or [FORMAT]
+    archive_path = earlier.ARCHIVES / f"format-{name}.tar.xz"
     code_folder = str(Path(nextscale.__file__).parent)
     private_names = [f"{Path.home()}/", sys.prefix, code_folder]
 
@@ -282,6 +287,7 @@ def main() -> None:
         results = {dataset: earlier.read_results(dataset) for dataset in earlier.FINISHED}
         facts = {"answered": sorted(server.answered), "results": results}
         facts |= {"stream": read_stream(), "weights": earlier.sum_weights()}
+        facts["tags"] = earlier.read_tags()
         Path(earlier.FACTS).write_text(json.dumps(facts))
         check_anonymous(private_names)
         with tarfile.open(archive_path, "x:xz", preset=9) as archive:
