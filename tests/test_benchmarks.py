@@ -128,6 +128,10 @@ CASES = {
         " --data <fashion_mnist> --images 20",
         r"with minus without caption, wrong caption: AUC #, \d of the highest 1",
     ),
+    "gpu": Case(
+        "gpu --tiny",
+        r"codes at level 64, images/s \| # \| #(?s:.*)clips: training steps \| 3 (?s:.*)took # s",
+    ),
     "gpu_stages-decode": Case("gpu_stages decode 2", r"fused +busy #%(?s:.*)stages +busy #%"),
     "gpu_stages-model": Case("gpu_stages model 2", r"stages +busy #%"),
     "gpu_stages-index": Case("gpu_stages index 2", r"one worker # s, all # s: # times as fast"),
@@ -160,6 +164,11 @@ CASES = {
     ),
     "motion": Case("motion --methods dis --seeds 1", r"paper, across alone: accuracy #"),
     "packing_strategies": Case("packing_strategies 30000", r"\n1,024 +1\.000 \(#\) +# \(#\)"),
+    "precision-codes": Case(
+        "precision codes <jpegs> --count 2 --level 64",
+        r"2 images: # dB in fp32, # in bf16",
+        needs=("sd_vae",),
+    ),
     "packs_growth": Case(
         "packs_growth 300 --shards --hold-out 0.1", r"1% more: validation( +#){5}\n# packs"
     ),
