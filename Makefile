@@ -16,7 +16,7 @@ PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 PROCESSES = 3
 TEST_OPTIONS ?= -n $(PROCESSES) --dist loadgroup --no-loadscope-reorder --durations 20
-PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines lab
+PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines tools lab
 
 .PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench quality peers clean
 

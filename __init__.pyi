@@ -41,6 +41,7 @@ from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
 from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
+from .pipelines.edits.recipe import PairRecipe as PairRecipe
 from .pipelines.engine.pool import Pool as Pool
 from .pipelines.ray_data.conditions import filter_rows as filter_rows
 from .pipelines.ray_data.resample import resample as resample
@@ -60,7 +61,6 @@ from .pipelines.recipes.images import Captions as Captions
 from .pipelines.recipes.images import ImageDocuments as ImageDocuments
 from .pipelines.recipes.images import ImageRecipe as ImageRecipe
 from .pipelines.recipes.load import load_recipe as load_recipe
-from .pipelines.recipes.pairs import PairRecipe as PairRecipe
 from .pipelines.recipes.recipe import Cluster as Cluster
 from .pipelines.recipes.recipe import Downloads as Downloads
 from .pipelines.recipes.recipe import Generate as Generate
@@ -68,18 +68,18 @@ from .pipelines.recipes.recipe import Pack as Pack
 from .pipelines.recipes.recipe import Recipe as Recipe
 from .pipelines.recipes.recipe import ScoreGroup as ScoreGroup
 from .pipelines.recipes.recipe import Tokenize as Tokenize
-from .pipelines.recipes.texts import TextRecipe as TextRecipe
 from .pipelines.recipes.videos import VideoRecipe as VideoRecipe
-from .pipelines.recipes.web import ConversationRecipe as ConversationRecipe
-from .pipelines.recipes.web import WebRecipe as WebRecipe
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
 from .pipelines.summary.result import RunResult as RunResult
-from .pipelines.tools.api import Dataset as Dataset
-from .pipelines.tools.api import connect as connect
-from .pipelines.tools.api import init as init
-from .pipelines.tools.api import open as open
-from .pipelines.tools.reports.notebook import Samples as Samples
+from .pipelines.texts.recipe import TextRecipe as TextRecipe
+from .pipelines.web.recipe import ConversationRecipe as ConversationRecipe
+from .pipelines.web.recipe import WebRecipe as WebRecipe
 from .tokenize_offline.extract_codes import ExtractCodes as ExtractCodes
+from .tools.api import Dataset as Dataset
+from .tools.api import connect as connect
+from .tools.api import init as init
+from .tools.api import open as open
+from .tools.reports.notebook import Samples as Samples
 
 __version__: str

@@ -22,9 +22,9 @@ from typing import Any
 
 def measure(recipe: str, *options: str) -> str:
     """Remove a sample in this process, and return a line with the costs."""
-    import nextscale.pipelines.tools.workspace.forget.forget  # noqa: F401
+    import nextscale.tools.forget.forget  # noqa: F401
     from nextscale.pipelines.engine import tasks
-    from nextscale.pipelines.tools.commands.cli import main
+    from nextscale.tools.commands.cli import main
 
     tasks_s = [0.0]
 

@@ -44,7 +44,7 @@ from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score_source
-from nextscale.pipelines.tools.commands.cli import show_messages
+from nextscale.tools.commands.cli import show_messages
 
 
 @dataclass(frozen=True)

@@ -34,8 +34,8 @@ from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.stages.score.score import score_source
-from nextscale.pipelines.tools.reports.search.embeddings import choose_ids, part_paths, vectors_of
-from nextscale.pipelines.tools.reports.search.search import Searcher
+from nextscale.tools.reports.search.embeddings import choose_ids, part_paths, vectors_of
+from nextscale.tools.reports.search.search import Searcher
 
 PART_ROWS = 100_000
 TEXTS = (

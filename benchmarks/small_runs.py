@@ -19,7 +19,7 @@ from contextlib import chdir, redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
 
-from nextscale.pipelines.tools.commands import cli
+from nextscale.tools.commands import cli
 
 RECIPE = {
     "dataset": "small",

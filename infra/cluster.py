@@ -35,7 +35,16 @@ from nextscale.infra.telemetry import telemetry_variables, without_telemetry
 
 logger = logging.getLogger(__name__)
 
-PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines", "lab")
+PACKAGES = (
+    "infra",
+    "operators",
+    "tokenize_offline",
+    "packing",
+    "trainer",
+    "pipelines",
+    "tools",
+    "lab",
+)
 # Workers on other nodes need the variables with these prefixes for the model hub.
 HUB_VARIABLES = ("HF_TOKEN", "HF_ENDPOINT")
 # Keep the large buffers of images in the process. By default, glibc returns them to the kernel, and

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Context
 
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.tools.commands.options import (
+from nextscale.tools.commands.options import (
     TOKENIZER_HELP,
     NumCpus,
     Overrides,
@@ -27,7 +27,7 @@ from nextscale.pipelines.tools.commands.options import (
     print_next,
     run_confirmed,
 )
-from nextscale.pipelines.tools.commands.recipe_argument import only_recipe
+from nextscale.tools.commands.recipe_argument import only_recipe
 
 if TYPE_CHECKING:
     from nextscale.lab.diffusion.training import TrainDecoder

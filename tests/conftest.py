@@ -39,10 +39,10 @@ from nextscale.pipelines.engine import in_process, session
 from nextscale.pipelines.engine.unit_types import Summary, Unit
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes import recipe as recipe_module
-from nextscale.pipelines.tools.commands.cli import show_messages
 from nextscale.tests.model_hub import Hub, serve_hub
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from nextscale.tools.commands.cli import show_messages
 
 CAPTIONS = {
     "skimage/data/astronaut.png": "An astronaut in an orange suit before a flag and a shuttle.",

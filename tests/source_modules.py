@@ -12,7 +12,8 @@ MAY_IMPORT = {
     "packing": {"infra"},
     "trainer": {"packing", "infra"},
     "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
-    "lab": {"pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
+    "tools": {"pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
+    "lab": {"tools", "pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
 }
 
 

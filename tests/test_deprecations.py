@@ -13,7 +13,8 @@ from nextscale.infra.image.pillow_settings import decoding
 from nextscale.pipelines.engine.dataflow import without_deprecation
 
 ROOT = Path(__file__).parents[1]
-FOLDERS = "infra operators tokenize_offline packing trainer pipelines lab examples benchmarks docs"
+FOLDERS = "infra operators tokenize_offline packing trainer pipelines tools lab "
+FOLDERS += "examples benchmarks docs"
 # These are all filters that hide warnings outside of the tests, by file.
 HIDDEN = {
     # A test below checks the bound for this one.

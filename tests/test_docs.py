@@ -37,8 +37,8 @@ from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
 from nextscale.pipelines.sources.source import find_modality
-from nextscale.pipelines.tools.commands.cli import create_commands
-from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
+from nextscale.tools.commands.cli import create_commands
+from nextscale.tools.init.starter import StarterOptions, render_starter
 
 ROOT = Path(__file__).parents[1]
 GUIDES = sorted(path.relative_to(ROOT) for path in ROOT.glob("docs/guides/*.md"))

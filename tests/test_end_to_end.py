@@ -22,7 +22,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.summary.funnel import funnel
-from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tools.reports.report import write_report
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import nextscale
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 RECIPE = """
 dataset: first

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import nextscale
 from benchmarks.ablations import fashion, report, sources
-from nextscale.pipelines.tools.commands.cli import show_messages
+from nextscale.tools.commands.cli import show_messages
 
 EXPERIMENTS = ("self_correction", "resampling", "mild_resampling")
 FIGURE = fashion.FOLDER / "ablations.png"

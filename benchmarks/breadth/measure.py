@@ -50,7 +50,7 @@ def time_per_row_ms(
 
 def run_command(*arguments: object) -> None:
     """Run `nextscale` in this process, and only show its output if it fails."""
-    from nextscale.pipelines.tools.commands.cli import main
+    from nextscale.tools.commands.cli import main
 
     output = io.StringIO()
     with redirect_stdout(output), redirect_stderr(output):

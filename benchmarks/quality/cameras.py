@@ -18,7 +18,7 @@ import yaml
 import nextscale
 from benchmarks.quality.events import write_spans
 from benchmarks.quality.results import Result, count
-from nextscale.pipelines.tools.workspace.starter import PAPER_VIDEOS
+from nextscale.tools.init.starter import PAPER_VIDEOS
 
 LABELS = Path(__file__).with_suffix(".csv")
 NEW_VIEW = 128  # A view is new after a mean shift of half the short side, in pixels.

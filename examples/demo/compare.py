@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from nextscale.examples.demo import shapes
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.tools.commands import cli
+from nextscale.tools.commands import cli
 
 IMAGES_PER_SCENE = 16
 

@@ -11,8 +11,8 @@ from nextscale.infra.errors import NextscaleError
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.summary.funnel import funnel, funnel_lines
-from nextscale.pipelines.tools.commands.cli import show_messages
-from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tools.commands.cli import show_messages
+from nextscale.tools.reports.report import write_report
 
 
 def main(overrides: Sequence[str]) -> int:

@@ -24,7 +24,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.run import run
-from nextscale.pipelines.tools.commands.cli import show_messages
+from nextscale.tools.commands.cli import show_messages
 from nextscale.trainer.export import export, is_exported
 
 RECIPE = "demo_model"

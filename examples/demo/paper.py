@@ -32,7 +32,7 @@ from nextscale.operators.models.model_files import EFFICIENTNET
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.tools.commands import cli
+from nextscale.tools.commands import cli
 
 STAGES = ("alignment", "pretrain_256", "pretrain_512", "pretrain_1024", "ct", "sft")
 SIZES = Path(__file__).with_name("paper_sizes.yaml")

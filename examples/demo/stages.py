@@ -9,11 +9,11 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.recipes.mixture import Mixture
+from nextscale.pipelines.mixtures.recipe import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.tools.pages.html import report_path
-from nextscale.pipelines.tools.reports.inspect.pack import write_mixture_report
-from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tools.pages.html import report_path
+from nextscale.tools.reports.inspect.pack import write_mixture_report
+from nextscale.tools.reports.report import write_report
 
 logger = logging.getLogger(__name__)
 

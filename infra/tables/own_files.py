@@ -4,7 +4,7 @@ A workspace may be the folder of a project, in which ``videos/cats`` or ``media`
 of the user. The names of our files contain a hash, or start with an underscore.
 
 Add every new kind of file to the patterns here, or it is never deleted. A new top-level folder also
-needs an entry in `pipelines.tools.workspace.forget.purge_versions`.
+needs an entry in `tools.forget.purge_versions`.
 """
 
 import re

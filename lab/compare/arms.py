@@ -18,8 +18,8 @@ from nextscale.lab.compare.experiment import Experiment
 from nextscale.lab.compare.union import VariantDocuments
 from nextscale.packing.cost import Coefficients
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.mixing.tables import load_component
-from nextscale.pipelines.recipes.mixture import MixtureComponent
+from nextscale.pipelines.mixtures.recipe import MixtureComponent
+from nextscale.pipelines.mixtures.tables import load_component
 from nextscale.pipelines.stages.pack.noise_variants import check_metadata
 from nextscale.pipelines.stages.pack.pack import validation_packs
 from nextscale.pipelines.stages.pack.selection import create_repeats_table, scan_documents

@@ -14,9 +14,9 @@ from nextscale.lab.compare.results import ExperimentResults, format_verdict
 from nextscale.lab.compare.trainings import NUM_SHOWN
 from nextscale.lab.evaluate.images import read_documents, read_examples
 from nextscale.lab.templates import TEMPLATES
-from nextscale.pipelines.tools.pages import html
-from nextscale.pipelines.tools.pages.charts import LineChart, line_chart
-from nextscale.pipelines.tools.pages.thumbnails import thumbnail
+from nextscale.tools.pages import html
+from nextscale.tools.pages.charts import LineChart, line_chart
+from nextscale.tools.pages.thumbnails import thumbnail
 
 NUM_EXAMPLES = 6  # Number of documents shown for each kind of difference.
 _NUM_COMPARED = 48  # Number of common documents that are searched for changed texts.

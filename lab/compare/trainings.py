@@ -36,7 +36,7 @@ from nextscale.packing.packs import open_packs
 from nextscale.pipelines.engine.session import default_gpus
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.training import train_config
-from nextscale.pipelines.tools.pages.thumbnails import thumbnail
+from nextscale.tools.pages.thumbnails import thumbnail
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.export import export, is_exported
 from nextscale.trainer.train import train

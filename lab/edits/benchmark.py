@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.tools.reports.contact_sheets import PICK_ORDER, read_samples
+from nextscale.tools.reports.contact_sheets import PICK_ORDER, read_samples
 
 SUFFIXES = {b"\x89PNG": "png", b"RIFF": "webp"}  # Files with other magic bytes are named .jpg.
 _MAX_HASH_DISTANCE = 4  # Perceptual hashes that differ in at most this many bits count as a match.

@@ -34,13 +34,13 @@ from nextscale.pipelines.recipes.recipe import Evaluate, Recipe
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.summary.funnel import text_table
-from nextscale.pipelines.tools.pages import html
-from nextscale.pipelines.tools.reports.contact_sheets import image_uri
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
+from nextscale.tools.pages import html
+from nextscale.tools.reports.contact_sheets import image_uri
 
 _SHORT_SIDE = 1536  # Larger originals may be reduced to this many pixels while decoding.
 HEADS = ("tokenizer", "pixels", "codes", "bits", "PSNR dB", "SSIM", "similarity", "images/s")

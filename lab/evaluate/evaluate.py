@@ -29,8 +29,8 @@ from nextscale.lab.sampling.trained_model import Generation, TrainedModel
 from nextscale.lab.templates import TEMPLATES
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.tools.pages import html
-from nextscale.pipelines.tools.pages.thumbnails import thumbnail
+from nextscale.tools.pages import html
+from nextscale.tools.pages.thumbnails import thumbnail
 
 MAX_SHOWN = 48  # Number of generated images on the page.
 _MIN_IMAGES = 3  # The maximum mean discrepancy (MMD) is not estimated from fewer images.

@@ -7,10 +7,10 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.edits.pair_probe import PairProbe
 from nextscale.operators.encoders import with_encoders
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import NamedOperator, Operator, apply, check_declaration, name_of
-from nextscale.operators.pairs.pair_probe import PairProbe
 
 _COLUMNS = ("bytes", "caption", "text", "error")  # The prompt is both the caption and the text.
 _PAIR_COLUMNS = ("input_bytes", "mask_bytes", "metadata", *PairProbe().writes.names)

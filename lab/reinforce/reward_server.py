@@ -26,7 +26,7 @@ from nextscale.lab.reinforce.reward_operators import RewardOperators
 from nextscale.operators.encoders import with_encoders
 from nextscale.operators.operator import prepare_operators
 from nextscale.pipelines.recipes.kinds import find_recipe
-from nextscale.pipelines.tools.pages.server import listen
+from nextscale.tools.pages.server import listen
 
 
 def serve_rewards(name: str, host: str = "127.0.0.1", port: int = 8100) -> None:

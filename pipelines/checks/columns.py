@@ -20,9 +20,9 @@ from nextscale.pipelines.decisions.balance import check_topics
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, duplicate_columns, rule_columns
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import RULES_GATE, check_condition
+from nextscale.pipelines.edits.recipe import PairRecipe
 from nextscale.pipelines.engine.phase_spec import check_reads
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import find_modality

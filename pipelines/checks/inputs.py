@@ -21,9 +21,7 @@ from nextscale.operators.web.web_page import parse
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.recipes.web import ConversationRecipe
 from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.first_samples import (
     NOTED_SAMPLES,
@@ -40,6 +38,8 @@ from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
 from nextscale.pipelines.stages.recaption.images import caption_scorers, find_caption_scores
 from nextscale.pipelines.stages.select_frames import frame_operators
+from nextscale.pipelines.texts.recipe import TextRecipe
+from nextscale.pipelines.web.recipe import ConversationRecipe
 from nextscale.tokenize_offline import text
 
 

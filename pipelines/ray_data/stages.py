@@ -56,13 +56,13 @@ from nextscale.pipelines.ray_data.steps import (
 from nextscale.pipelines.ray_data.texts import read_final_texts, route_rows
 from nextscale.pipelines.recipes.images import AUTO, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import Frames, VideoRecipe
 from nextscale.pipelines.sources.source import check_name
 from nextscale.pipelines.stages.build_documents.images import document_operator, document_tasks
 from nextscale.pipelines.stages.inputs import DocumentTasks
 from nextscale.pipelines.stages.recaption.images import caption_operator, prompt_scores
 from nextscale.pipelines.stages.select_frames import frame_operators
+from nextscale.pipelines.texts.recipe import TextRecipe
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

@@ -22,7 +22,7 @@ class Kind(NamedTuple):
 
 KINDS = {
     "dataset": Kind("run", "sources"),
-    "mixture": Kind("pack", "components", "nextscale.pipelines.recipes.mixture:Mixture"),
+    "mixture": Kind("pack", "components", "nextscale.pipelines.mixtures.recipe:Mixture"),
     "comparison": Kind("compare", "variants", "nextscale.lab.compare.experiment:Experiment"),
     "decoder_training": Kind("train", "packs", "nextscale.trainer.config:TrainConfig"),
     "reinforce": Kind(

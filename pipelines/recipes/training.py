@@ -9,7 +9,7 @@ from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import TableRecord, load_record, load_versions
 
 if TYPE_CHECKING:  # Training on given packs does not need the packages of recipes.
-    from nextscale.pipelines.recipes.mixture import Mixture
+    from nextscale.pipelines.mixtures.recipe import Mixture
     from nextscale.pipelines.recipes.recipe import Recipe
     from nextscale.trainer.config import TrainConfig
 
@@ -59,7 +59,7 @@ def runs_folder(recipe: "Recipe | Mixture") -> str:
 
 def _needs_validation(recipe: "Recipe | Mixture", packs: TableRecord | None) -> bool:
     """Return whether a run on these packs also reads the recipe's validation packs."""
-    from nextscale.pipelines.recipes.mixture import Mixture
+    from nextscale.pipelines.mixtures.recipe import Mixture
 
     if isinstance(recipe, Mixture):  # Its datasets decide this, and `pack` has stored the result.
         return load_record(recipe.storage, Tables.PACKS.of(recipe.validation_name)) is not None

@@ -24,6 +24,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
+from nextscale.pipelines.edits.image_cells import locate_images
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
@@ -38,7 +39,6 @@ from nextscale.pipelines.sources.file_groups import (
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.media_files import video_hashes, video_versions
 from nextscale.pipelines.sources.occurrences import assign_ids
-from nextscale.pipelines.sources.pairs.pair_images import locate_images
 from nextscale.pipelines.sources.samples import (
     BARE_SAMPLES,
     LISTING,

@@ -40,10 +40,10 @@ from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 MODALITIES = {
     "image": "nextscale.pipelines.sources.modalities.images:Images",
     "video": "nextscale.pipelines.sources.modalities.videos:Videos",
-    "text": "nextscale.pipelines.sources.modalities.texts:Texts",
-    "web": "nextscale.pipelines.sources.modalities.web:WebDocuments",
-    "conversation": "nextscale.pipelines.sources.modalities.conversations:Conversations",
-    "pair": "nextscale.pipelines.sources.modalities.pairs:Pairs",
+    "text": "nextscale.pipelines.texts.modality:Texts",
+    "web": "nextscale.pipelines.web.modality:WebDocuments",
+    "conversation": "nextscale.pipelines.conversations.modality:Conversations",
+    "pair": "nextscale.pipelines.edits.modality:Pairs",
 }
 DEFAULT_MODALITY = "image"
 # The built-in kinds of sources, each with its default modality.

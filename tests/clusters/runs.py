@@ -20,7 +20,7 @@ from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.sql.catalog import records
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 POOL = {"unit_rows": 4, "batch_rows": 4}
 HASHES = {"name": "hashes", "operators": ["perceptual_hash"], "pool": POOL}

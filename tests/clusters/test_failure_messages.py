@@ -16,8 +16,8 @@ from nextscale.infra.store.object_versions import Version
 from nextscale.infra.store.providers import S3
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.exports import exports_elsewhere
-from nextscale.pipelines.tools.commands import cli
-from nextscale.pipelines.tools.workspace.forget import purge_versions
+from nextscale.tools.commands import cli
+from nextscale.tools.forget import purge_versions
 
 
 def test_a_long_outage_is_reported_with_its_cause(monkeypatch):

@@ -321,7 +321,7 @@ def test_a_lease_is_renewed_on_a_store_that_does_not_support_if_match(behind_pro
 
 def test_a_container_with_the_name_of_its_host_respects_leases(workspace):
     require_root()
-    code = "import sys; from nextscale.pipelines.tools.commands.cli import main; sys.exit(main())"
+    code = "import sys; from nextscale.tools.commands.cli import main; sys.exit(main())"
     workspace.write("catalog.sql", b"")
     # Like a container, the command has the same host name but cannot see our process ids.
     command = ["unshare", "--pid", "--fork", sys.executable, "-c", code, "workspace", "gc"]

@@ -20,7 +20,7 @@ from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.pipelines.sources.compressed import SourceStorage
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.clusters.clouds import azure_variables, azurite, google_emulator, google_variables
 from tests.clusters.runs import Command, count_rows, slow_scores, write_recipe
 from tests.clusters.store import PASSING, Proxy, new_bucket

@@ -47,7 +47,7 @@ CURATE = """
 import sys
 import nextscale
 from nextscale.infra.errors import NextscaleError
-from nextscale.pipelines.tools.commands.cli import show_messages
+from nextscale.tools.commands.cli import show_messages
 from nextscale.pipelines.engine import session
 
 show_messages()

@@ -56,7 +56,7 @@ def test_private_files_are_not_sent_to_docker(tmp_path):
         "key.json",
         "infra/deploy/.env",
     ]
-    source_file = "pipelines/tools/workspace/init.py"
+    source_file = "tools/init/init.py"
     for name in [*private_files, JOB_RECIPE, "infra/__pycache__/config.pyc", source_file]:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()

@@ -15,7 +15,7 @@ sys.modules.update(fcntl=None, resource=None)
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 try:
     nextscale.init("images", ".")
 except ConfigError as error:

@@ -12,7 +12,7 @@ from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.nodes import default_gpus, wait_for_workers
 from nextscale.infra.user_errors import explain_errors
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 CPU_NODE = {"Alive": True, "Resources": {"CPU": 8.0}}
 GPU_NODE = {"Alive": True, "Resources": {"CPU": 8.0, "GPU": 4.0}}

@@ -11,7 +11,7 @@ from nextscale.infra.networks.hub import explain_download
 from nextscale.infra.telemetry import OPT_OUTS, without_telemetry
 from nextscale.infra.training.trackers import WeightsAndBiases, check_wandb
 from nextscale.pipelines.engine.session import lazy_session
-from nextscale.pipelines.tools.commands import cli
+from nextscale.tools.commands import cli
 from tests.processes import run_code
 
 ROOT = Path(__file__).parents[2]

@@ -10,9 +10,9 @@ from safetensors.torch import save_file
 from nextscale.lab.sampling import sampler
 from nextscale.lab.tokenizer_training import evaluation, stages
 from nextscale.lab.tokenizer_training.teacher import EfficientNetTeacher
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.pipelines.conftest import curate_here, endpoint
-from tests.pipelines.stages.train.conftest import workspace
+from tests.pipelines.train.conftest import workspace
 from tests.tokenize_offline.conftest import sample_images, siglip2_folder, tokenizer
 from tests.trainer.conftest import (
     config,

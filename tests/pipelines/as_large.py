@@ -10,9 +10,9 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary import counts, subset
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
-from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.reports.stats import dataset_stats
+from nextscale.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.tools.reports.report import write_report
+from nextscale.tools.reports.stats import dataset_stats
 
 
 def check_as_large(recipe: Recipe) -> None:

@@ -33,16 +33,16 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.mixing.checks import check_mixture
-from nextscale.pipelines.mixing.tables import dataset_of, load_component, mixture_table
+from nextscale.pipelines.mixtures.checks import check_mixture
+from nextscale.pipelines.mixtures.recipe import Mixture
+from nextscale.pipelines.mixtures.tables import dataset_of, load_component, mixture_table
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
-from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.stages.score.score import score_source
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 
 HEURISTICS = default_scores()[0]

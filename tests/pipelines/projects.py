@@ -16,7 +16,7 @@ from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.pack.pack import pack_table
 from nextscale.pipelines.stages.split_into_clips.split_into_clips import split_into_clips
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 HASHES = {"name": "hashes", "operators": ["perceptual_hash"]}
 COPY_RULE = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}

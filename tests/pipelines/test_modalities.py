@@ -17,16 +17,16 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.recipes.load import load_recipe, recipe_class
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.schema import recipe_schema
-from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.run import DAGS, check
-from nextscale.pipelines.sources.modalities.texts import Texts
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
 from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
-from nextscale.pipelines.tools.reports.explain import explain
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.reports.stats import dataset_stats
-from nextscale.pipelines.tools.workspace.init import create_recipe
+from nextscale.pipelines.texts.modality import Texts
+from nextscale.pipelines.texts.recipe import TextRecipe
+from nextscale.tools.init.init import create_recipe
+from nextscale.tools.reports.explain import explain
+from nextscale.tools.reports.report import write_report
+from nextscale.tools.reports.stats import dataset_stats
 from tests.source_modules import ROOT, modules, parse_module
 
 STARTER = """\
@@ -176,7 +176,7 @@ def test_only_the_registry_branches_on_the_name_of_a_modality() -> None:
         str(path.relative_to(ROOT))
         for path in (*modules("pipelines"), *modules("infra"))
         # This module runs before a modality can be imported.
-        if path != ROOT / "pipelines/tools/commands/extras.py"
+        if path != ROOT / "tools/commands/extras.py"
         for _ in conditions_on_media(parse_module(path))
     ]
     registry = "pipelines/sources/source.py"

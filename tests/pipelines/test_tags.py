@@ -13,7 +13,7 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.recipes.tagged import freeze_recipes
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.pipelines.projects import command
 from tests.pipelines.topic_pool import BEAUTY, add_images, write_mixture, write_recipe
 

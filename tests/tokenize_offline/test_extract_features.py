@@ -9,10 +9,10 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate, run
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases, update_tokens
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.workspace.status import status
-from nextscale.pipelines.tools.workspace.verify import verify_packs
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tools.commands.cli import main
+from nextscale.tools.workspace.status import status
+from nextscale.tools.workspace.verify import verify_packs
 from tests.pipelines.modality_files import MODALITIES, add_image, write_recipe
 
 

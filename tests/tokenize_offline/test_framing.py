@@ -10,9 +10,9 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from nextscale.infra.errors import ConfigError
 from nextscale.lab.sampling.trained_model import PromptEncoder
-from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tools.commands.cli import main
 from tests.tokenize_offline.chat_rows import ids_of, tokenize
 
 SPECIAL = ["<unk>", "<s>", "</s>", text.TURN_START, text.TURN_END]

@@ -22,9 +22,9 @@ from nextscale.infra.sequence.schedules import Schedules
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import take_used
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.edits.recipe import PairRecipe
 from nextscale.pipelines.engine.unit_reader import split_batches
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source

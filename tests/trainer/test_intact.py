@@ -141,7 +141,7 @@ def test_all_ranks_stop_with_the_same_error_message(config, write_recipe, tmp_pa
     """The second rank reads the damaged pack, and both ranks report it."""
     damage(config.packs, 3)
     recipe = write_recipe(replace(config, micro_batches=1), tmp_path / "recipe.yaml")
-    code = "import sys; from nextscale.pipelines.tools.commands import cli; sys.exit(cli.main())"
+    code = "import sys; from nextscale.tools.commands import cli; sys.exit(cli.main())"
     output = run_code(code, "train", recipe, num_ranks=2, exit_code=2)
     lines = [line for line in output.splitlines() if "nextscale train: " in line]
     # The other rank is killed as soon as one has failed, often before its line.

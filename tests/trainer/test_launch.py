@@ -11,7 +11,7 @@ from tests.processes import run_code
 
 AS_TASK_OF_SRUN = """
 import os, sys
-from nextscale.pipelines.tools.commands import cli
+from nextscale.tools.commands import cli
 
 del os.environ["MASTER_ADDR"]
 names = {"RANK": "PROCID", "LOCAL_RANK": "LOCALID", "WORLD_SIZE": "STEP_NUM_TASKS"}

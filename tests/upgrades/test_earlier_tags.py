@@ -7,7 +7,7 @@ import pytest
 
 import nextscale
 from nextscale.examples.own_tokenizer import MosaicNetwork
-from nextscale.pipelines.tools.workspace.status import status
+from nextscale.tools.workspace.status import status
 from tests.pipelines.projects import command
 from tests.upgrades import earlier_workspace as earlier
 from tests.upgrades.stand_in import SCORED_KEYS

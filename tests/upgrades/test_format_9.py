@@ -12,7 +12,7 @@ from PIL import Image
 import nextscale
 from nextscale.examples.own_tokenizer import MosaicNetwork
 from nextscale.lab.sampling.trained_model import TrainedModel
-from nextscale.pipelines.tools.workspace.status import status
+from nextscale.tools.workspace.status import status
 from tests.pipelines.projects import command, select
 from tests.upgrades import earlier_workspace as earlier
 from tests.upgrades.stand_in import SCORED_KEYS

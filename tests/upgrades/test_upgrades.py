@@ -132,7 +132,7 @@ def test_the_training_resumes_from_its_checkpoint_on_its_pinned_packs():
     [first_step] = read_log(storage.path(f"{run}/{LOG}"))
 
     # DeepSpeed changes global state, so the training needs another process.
-    code = "from nextscale.pipelines.tools.commands.cli import main\n"
+    code = "from nextscale.tools.commands.cli import main\n"
     code += "os.chdir(sys.argv[1])\nsys.exit(main(sys.argv[2:]))"
     overrides = ("train.steps=2", f"train.packs={storage.path(pin)}")
     run_code(code, Path.cwd(), "train", "photos.yaml", *overrides)

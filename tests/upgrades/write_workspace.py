@@ -4,8 +4,8 @@ Run this in the repository, once the code has the format N:
 
     python -m tests.upgrades.write_workspace
 
-Never write an existing archive again with newer code. For a further archive of the same format, pass
-a name such as ``10-tags``. `earlier_workspace` describes the content.
+Never write an existing archive again with newer code. For a further archive of the same format,
+pass a name such as ``10-tags``. `earlier_workspace` describes the content.
 """
 
 import getpass

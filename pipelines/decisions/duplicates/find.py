@@ -26,12 +26,12 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.moves import earlier_origins, moves_of
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.edits.pair_probe import pair_differences
 from nextscale.operators.image.perceptual_hash import (
     DEFAULT_MAX_DIFFERENCE,
     DEFAULT_RADIUS,
     local_differences,
 )
-from nextscale.operators.pairs.pair_probe import pair_differences
 from nextscale.operators.video.clip_hash import MAX_CHANGE_DISTANCE, change_distances
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,

@@ -6,18 +6,14 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources.formats import (
-    folder,
-    parallel_folders,
-    tables,
-    tar_documents,
-    webdataset,
-)
+from nextscale.pipelines.edits import parallel_folders
+from nextscale.pipelines.sources.formats import folder, tables, webdataset
 from nextscale.pipelines.sources.source import (
     File,
     Source,
     SourceEntry,
 )
+from nextscale.pipelines.web import tar_documents
 
 
 class Format(Protocol):

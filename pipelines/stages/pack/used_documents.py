@@ -29,7 +29,7 @@ from nextscale.pipelines.decisions.copies import (
     select_hashed,
 )
 from nextscale.pipelines.engine.table import load_existing, load_input
-from nextscale.pipelines.recipes.mixture import Exclusion
+from nextscale.pipelines.mixtures.recipe import Exclusion
 from nextscale.pipelines.stages.pack.blocks import Block, split_blocks
 from nextscale.pipelines.stages.pack.packed_versions import list_version_files
 from nextscale.pipelines.stages.pack.selection import scan_documents

@@ -12,7 +12,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary import counts
 from nextscale.pipelines.summary.funnel import funnel
-from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
+from nextscale.tools.forget.forget import Request, forget_samples
 from tests.outcomes import check_outcomes, count_joins
 
 

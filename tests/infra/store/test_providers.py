@@ -10,7 +10,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.cloud import CloudClient
 from nextscale.infra.store.providers import provider_of, store_variables
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 
 @pytest.fixture

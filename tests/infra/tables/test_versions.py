@@ -16,7 +16,7 @@ from nextscale.infra.tables.versions import (
     save_keep_days,
     unused_files,
 )
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 DAY_S = 24 * 3600
 

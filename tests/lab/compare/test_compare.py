@@ -15,9 +15,9 @@ from nextscale.pipelines.engine.tasks import as_ray_task
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.extract_codes.known_codes import find_known
-from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from nextscale.tools.commands.cli import main
 
 LEFT = [{"name": "side", "keep": "contains(caption, 'left')"}]
 CHANGES = {

@@ -20,7 +20,7 @@ from nextscale.lab.edits.score import summarize
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.tools.commands import cli
+from nextscale.tools.commands import cli
 from tests.chat_server import chat_server, completion
 
 

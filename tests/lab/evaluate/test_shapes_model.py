@@ -17,7 +17,7 @@ from safetensors.torch import load_file, save_file
 import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.examples.demo.model import export_model
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.event_files import image_steps
 
 pytestmark = pytest.mark.nightly

@@ -26,7 +26,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from nextscale.trainer.export import read_model_metadata
 from tests.event_files import curve, image_steps, read_curves, read_images
 

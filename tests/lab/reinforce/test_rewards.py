@@ -19,7 +19,7 @@ from nextscale.lab.reinforce.recipe import RewardSource
 from nextscale.lab.reinforce.reward_operators import RewardOperators
 from nextscale.lab.reinforce.reward_server import create_server
 from nextscale.lab.reinforce.rewards import RatedGroup, check_rewards, rate_images
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.guides.stand_ins import running
 
 IMAGES = [np.full((32, 32, 3), value, np.uint8) for value in (0, 250)]

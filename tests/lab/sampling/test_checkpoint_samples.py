@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.event_files import image_steps, read_texts
 
 

@@ -9,8 +9,8 @@ from PIL import Image
 
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.diffusion.decoder import DecoderSettings, DiffusionDecoder, save
-from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline import checkpoint
+from nextscale.tools.commands.cli import main
 
 
 def sample(

@@ -9,9 +9,9 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.edits.pair_document import PAIR_TURN, PairDocument
 from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.image.original_image import OriginalImage
-from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from tests.operators.image.image_batches import document_batch

@@ -17,8 +17,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
+from nextscale.tools.commands.cli import main
+from nextscale.tools.forget.forget import Request, forget_samples
 from tests.chat_server import chat_server, completion
 from tests.pipelines.small_tables import make_recipe, png, save_png, write_table
 from tests.scenes import query

@@ -12,7 +12,7 @@ from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.judge import Judge
 from nextscale.operators.vlm.transitions import Transitions
 from nextscale.operators.vlm.trial import NEUTRAL_PROMPT, try_servers
-from nextscale.pipelines.tools.workspace.server import describe_server
+from nextscale.tools.init.server import describe_server
 from tests.chat_server import MODEL, answer_trial, chat_server, completion, image_urls
 from tests.clusters.servers import free_ports
 

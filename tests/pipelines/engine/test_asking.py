@@ -25,7 +25,7 @@ from nextscale.pipelines.recipes.built_in import PAPER_IMAGES
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.answers import read_answers
 from tests.chat_server import answer_trial, chat_server, completion, width_of_image
 from tests.clusters.servers import wait_until

@@ -11,7 +11,7 @@ import yaml
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 
 NUM_PHOTOS = 8

@@ -31,8 +31,8 @@ from nextscale.pipelines.sources import file_groups
 from nextscale.pipelines.sources.labels import load_labels, save_labels
 from nextscale.pipelines.stages.index_sources.overrides import save_overrides
 from nextscale.pipelines.stages.pack import write_packs, write_shards
-from nextscale.pipelines.tools.commands import cli
 from nextscale.tokenize_offline import text
+from nextscale.tools.commands import cli
 from tests.pipelines.histories import media, scanner
 from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, Settings, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample

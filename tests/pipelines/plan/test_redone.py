@@ -19,7 +19,7 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import compare_recipe, outdated_tables
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 ENDPOINT = {"base_url": "http://localhost:1/v1", "model": "m"}
 CAPTIONS = ENDPOINT | {"engine": "openai"}

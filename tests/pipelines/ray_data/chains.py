@@ -19,8 +19,8 @@ from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.train import train
 from tests.chat_server import completion
 from tests.pipelines.projects import TINY_MODEL
-from tests.pipelines.tools.workspace.starter_data import write_event
 from tests.simulated_gpu import simulate_gpu
+from tests.tools.init.starter_data import write_event
 
 PHOTOS = ("astronaut.png", "chelsea.png", "china.jpg", "coffee.png", "flower.jpg", "rocket.jpg")
 

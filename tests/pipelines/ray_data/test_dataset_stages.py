@@ -18,7 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE, sample_id
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.chat_server import MODEL, chat_server, completion
 from tests.operators.conftest import model, save_clip
 from tests.pipelines.conftest import this_process

@@ -9,9 +9,9 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.models.thresholds import SIGLIP2, THRESHOLDS
 from nextscale.pipelines.checks.columns import check_rules
+from nextscale.pipelines.mixtures.recipe import Mixture
 from nextscale.pipelines.recipes.built_in import PAPER_IMAGES, built_in_recipes, recipe_path
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
-from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.trainer.config import ModelConfig, TrainConfig
 
 SMALLEST = {

@@ -15,8 +15,8 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import outdated_tables
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.workspace.init import create_recipe
+from nextscale.tools.init.init import create_recipe
+from nextscale.tools.reports.report import write_report
 
 MODULE = """\
 import pyarrow.compute as pc

@@ -22,7 +22,7 @@ from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.source import Annotations, Source
 from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
-from nextscale.pipelines.tools.workspace.forget.removal import select_samples
+from nextscale.tools.forget.removal import select_samples
 from tests.pipelines.histories.media import create_video
 from tests.pipelines.projects import (
     HASHES,

@@ -19,9 +19,9 @@ from nextscale.pipelines.sources.formats import jsonl
 from nextscale.pipelines.sources.labels import load_labels, save_labels
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.workspace.estimate.sample import sample_sources
-from nextscale.pipelines.tools.workspace.init import create_recipe
+from nextscale.tools.commands.cli import main
+from nextscale.tools.estimate.sample import sample_sources
+from nextscale.tools.init.init import create_recipe
 from tests.chat_server import chat_server, completion
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table

@@ -19,7 +19,7 @@ from nextscale.pipelines.sources.media_files import outside_error
 from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.score.pages import WebInput
+from nextscale.pipelines.web.score import WebInput
 
 PAIRS = {"kind": "pairs", "columns": PairColumns(images=("a", "b"), instruction="text")}
 CHAT = [{"role": "user", "content": "<image>What?"}, {"role": "assistant", "content": "That."}]

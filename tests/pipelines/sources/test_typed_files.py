@@ -14,9 +14,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.prompt import fill, read_prompt
 from nextscale.pipelines.sources.formats import parquet_rows
 from nextscale.pipelines.sources.limits import MAX_FIELD_BYTES
-from nextscale.pipelines.sources.modalities import texts
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.workspace.forget.forget import _read_names
+from nextscale.pipelines.texts import modality as texts
+from nextscale.tools.commands.cli import main
+from nextscale.tools.forget.forget import _read_names
 
 
 @pytest.fixture(autouse=True)

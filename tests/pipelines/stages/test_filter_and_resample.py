@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.recipes.mixture import MixtureComponent
+from nextscale.pipelines.mixtures.recipe import MixtureComponent
 from tests.answers import CountingServer
 from tests.pipelines.mix_audit import project
 from tests.pipelines.projects import command, save_image, save_recipe, save_rows, select

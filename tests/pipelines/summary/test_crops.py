@@ -17,7 +17,7 @@ from nextscale.pipelines.run import curate as run_curate
 from nextscale.pipelines.summary.crops import strong_crops
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
-from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tools.reports.report import write_report
 from tests.pipelines.conftest import this_process
 
 

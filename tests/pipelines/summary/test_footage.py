@@ -23,9 +23,9 @@ from nextscale.pipelines.summary import counts, subset
 from nextscale.pipelines.summary.footage import Footage, sum_footage
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.reports.stats import dataset_stats
-from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
+from nextscale.tools.forget.forget import Request, forget_samples
+from nextscale.tools.reports.report import write_report
+from nextscale.tools.reports.stats import dataset_stats
 from tests.scenes import query
 
 pytestmark = pytest.mark.xdist_group("footage")

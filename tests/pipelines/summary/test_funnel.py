@@ -21,7 +21,7 @@ from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 from nextscale.pipelines.summary.counts import frames_of
 from nextscale.pipelines.summary.funnel import STALE, distributions, funnel, text_table, topics
-from nextscale.pipelines.tools.reports.stats import stats_lines
+from nextscale.tools.reports.stats import stats_lines
 
 
 def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> None:

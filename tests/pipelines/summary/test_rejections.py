@@ -14,8 +14,8 @@ from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate, log_kept_samples
 from nextscale.pipelines.summary.rejections import _not_packed_lines, loss_lines
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.commands.options import NOTHING_KEPT, exit_status
+from nextscale.tools.commands.cli import main
+from nextscale.tools.commands.options import NOTHING_KEPT, exit_status
 from tests.pipelines.small_tables import save_png, write_table
 
 

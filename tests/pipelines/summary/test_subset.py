@@ -20,11 +20,11 @@ from nextscale.pipelines.summary import counts, subset
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.pipelines.summary.rejections import loss_lines
 from nextscale.pipelines.summary.subset import open_subset, save_summary, stored_subsets
-from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.reports.stats import dataset_stats
-from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
-from nextscale.pipelines.tools.workspace.gc import collect_garbage
+from nextscale.tools.forget.forget import Request, forget_samples
+from nextscale.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.tools.reports.report import write_report
+from nextscale.tools.reports.stats import dataset_stats
+from nextscale.tools.workspace.gc import collect_garbage
 
 pytestmark = pytest.mark.integration
 

@@ -14,9 +14,9 @@ from nextscale.examples.demo.model import export_model
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Image as Codes
 from nextscale.lab.evaluate.compare_tokenizers import compare_tokenizers
-from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.pipelines.mixtures.recipe import Mixture, MixtureComponent
 from nextscale.tokenize_offline.protocol import parse_tokenizer, tokenizer_id
+from nextscale.tools.commands.cli import main
 from tests.pipelines.conftest import stored_mixture
 
 pytestmark = [pytest.mark.integration]

@@ -10,7 +10,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.pipelines.checks.inputs import check_inputs
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.tools.workspace.init import create_recipe
+from nextscale.tools.init.init import create_recipe
 from tests.pipelines.projects import read_segments
 from tests.sample_images import FACE_BOX, portrait
 

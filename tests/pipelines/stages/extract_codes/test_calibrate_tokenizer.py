@@ -17,12 +17,12 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Schedules
 from nextscale.infra.training.log import read_log
-from nextscale.pipelines.mixtures import mix
+from nextscale.pipelines.mixtures.dag import mix
 from nextscale.pipelines.recipes import recipe as recipe_module
-from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
 from nextscale.tokenize_offline.tokenizers.latent import Latent
+from nextscale.tools.commands.cli import main
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.train import train as train_model
 from tests.pipelines import mixture_datasets as data

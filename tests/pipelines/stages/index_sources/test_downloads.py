@@ -25,8 +25,8 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.tools.workspace.forget.forget import forget
-from nextscale.pipelines.tools.workspace.forget.removal import select_samples
+from nextscale.tools.forget.forget import forget
+from nextscale.tools.forget.removal import select_samples
 from tests.misbehaving_server import Server, misbehaving_server
 from tests.pipelines.projects import read_segments
 

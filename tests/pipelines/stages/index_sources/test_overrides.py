@@ -19,9 +19,9 @@ from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score
 from nextscale.pipelines.summary import counts
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.reports.explore.views import Explorer, GridQuery
-from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
+from nextscale.tools.commands.cli import main
+from nextscale.tools.forget.forget import Request, forget_samples
+from nextscale.tools.reports.explore.views import Explorer, GridQuery
 from tests.chat_server import chat_server, completion
 from tests.pipelines.modality_files import MODALITIES, add_image, write_recipe
 from tests.pipelines.projects import save_image

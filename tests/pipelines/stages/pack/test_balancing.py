@@ -10,8 +10,8 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.tools.workspace.status import status
-from nextscale.pipelines.tools.workspace.verify import find_errors, load_phase
+from nextscale.tools.workspace.status import status
+from nextscale.tools.workspace.verify import find_errors, load_phase
 
 BALANCED = {"balance": {"by": "source", "target": {"common": 0.5, "rare": 0.5}, "max_repeats": 4}}
 

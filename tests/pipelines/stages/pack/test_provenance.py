@@ -10,7 +10,7 @@ import yaml
 
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 
 PACKS = Path("ws/packs/news-256")
 

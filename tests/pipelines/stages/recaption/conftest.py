@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.tools.workspace import init
+from nextscale.tools.init import init
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pyarrow as pa
 from PIL import Image
 
 import nextscale
-from nextscale.pipelines.tools.workspace import init
 from nextscale.tokenize_offline import text
+from nextscale.tools.init import init
 
 SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"
 HOSTILE_CAPTIONS = [

@@ -32,9 +32,9 @@ from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.stages.context import Curated
 from nextscale.pipelines.stages.recaption.images import caption_phase
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.workspace.forget.forget import forget
-from nextscale.pipelines.tools.workspace.forget.removal import select_samples
+from nextscale.tools.forget.forget import forget
+from nextscale.tools.forget.removal import select_samples
+from nextscale.tools.reports.report import write_report
 from tests.chat_server import chat_server
 from tests.pipelines.stages.recaption.example_captions import HOSTILE_CAPTIONS, SCRIPT
 

@@ -15,9 +15,9 @@ import nextscale
 from nextscale.infra.schema import DOCUMENTS, TEXT_CHOICES
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.pipelines.engine.row_inputs import content_digests
-from nextscale.pipelines.tools.commands.cli import main
 from nextscale.tests.chat_server import chat_server, completion
 from nextscale.tokenize_offline import codes
+from nextscale.tools.commands.cli import main
 from tests.pipelines.projects import command, save_rows, select
 from tests.pipelines.stages.recaption.example_captions import JUDGE, packed_texts
 

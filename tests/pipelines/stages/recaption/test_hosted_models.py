@@ -11,7 +11,7 @@ from nextscale.operators.vlm.answer_watch import MIN_BLOCK, suggest_fix
 from nextscale.operators.vlm.chat_completions import read_completion
 from nextscale.operators.vlm.endpoint import find_error_status
 from nextscale.pipelines.engine import asking
-from nextscale.pipelines.tools.workspace.retry import RetryCounts
+from nextscale.tools.workspace.retry import RetryCounts
 from tests.answers import write_tar
 from tests.chat_server import answer_trial, chat_server, completion
 from tests.pipelines.projects import command, save_recipe, select

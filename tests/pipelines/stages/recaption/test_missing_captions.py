@@ -13,9 +13,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.source import Source, find_modality
 from nextscale.pipelines.summary.rejections import loss_lines
-from nextscale.pipelines.tools.export.export import export_dataset
-from nextscale.pipelines.tools.workspace import caption_count, init
 from nextscale.tests.chat_server import chat_server, completion
+from nextscale.tools.export.export import export_dataset
+from nextscale.tools.init import caption_count, init
 from tests.pipelines.stages.recaption.example_captions import (
     WRITTEN_CAPTION,
     load_starter,

@@ -18,7 +18,7 @@ from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate as run_curate
 from nextscale.pipelines.summary.funnel import funnel
-from nextscale.pipelines.tools.reports.explain import explain
+from nextscale.tools.reports.explain import explain
 from tests.pipelines.conftest import this_process
 
 DETECTOR = {"use": f"{__name__}:detect", "columns": {"unsafe": "float32"}}

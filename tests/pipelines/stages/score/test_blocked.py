@@ -24,11 +24,11 @@ from nextscale.operators.web import http_images
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, run
-from nextscale.pipelines.tools.export.export import export_dataset
-from nextscale.pipelines.tools.reports.contact_sheets import Choice, previews
-from nextscale.pipelines.tools.reports.report import write_report
-from nextscale.pipelines.tools.workspace.forget.forget import Request, forget_samples
-from nextscale.pipelines.tools.workspace.retry import retry_failed
+from nextscale.tools.export.export import export_dataset
+from nextscale.tools.forget.forget import Request, forget_samples
+from nextscale.tools.reports.contact_sheets import Choice, previews
+from nextscale.tools.reports.report import write_report
+from nextscale.tools.workspace.retry import retry_failed
 from tests.misbehaving_server import Server, misbehaving_server
 from tests.pipelines.conftest import this_process
 from tests.sample_images import pdq_of

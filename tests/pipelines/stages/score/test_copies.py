@@ -11,7 +11,7 @@ from skimage import data
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.run import check
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.image_copies import draw_chart, draw_shirt, random_crop, scale
 from tests.pipelines.stages.recaption.example_captions import texts_of
 

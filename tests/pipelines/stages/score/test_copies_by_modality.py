@@ -12,7 +12,7 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from tests.pipelines import projects
-from tests.pipelines.tools.workspace.starter_data import write_pan
+from tests.tools.init.starter_data import write_pan
 
 pytestmark = pytest.mark.usefixtures("data_folder")
 

@@ -9,8 +9,8 @@ from PIL import Image, ImageOps
 
 import nextscale
 from nextscale.infra.image.pixels import decode
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tools.commands.cli import main
+from nextscale.tools.reports.report import write_report
 from tests.operators.image.altered_images import sign, tile_watermark
 from tests.operators.image.drawn_images import draw_chart, draw_shirt, draw_sprite
 

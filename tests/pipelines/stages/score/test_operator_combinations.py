@@ -17,7 +17,7 @@ from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, curate
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
 from tests.operators.conftest import model, save_clip
 

@@ -6,7 +6,7 @@ import pytest
 
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.tools.commands.cli import main
+from nextscale.tools.commands.cli import main
 from tests.conftest import published
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("siglip2")]

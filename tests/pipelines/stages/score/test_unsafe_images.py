@@ -13,8 +13,8 @@ from nextscale.infra.networks.hub import Checkpoint
 from nextscale.operators.web import http_images
 from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.sources.source import all_modalities
-from nextscale.pipelines.tools.workspace import init
-from nextscale.pipelines.tools.workspace.starter import StarterOptions, render_starter
+from nextscale.tools.init import init
+from nextscale.tools.init.starter import StarterOptions, render_starter
 from tests.conftest import published
 from tests.misbehaving_server import misbehaving_server
 

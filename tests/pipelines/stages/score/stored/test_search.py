@@ -15,8 +15,8 @@ from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.reports.search import index, search
+from nextscale.tools.commands.cli import main
+from nextscale.tools.reports.search import index, search
 from tests.scenes import add_shapes, curate_scenes, query
 
 

@@ -17,8 +17,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.sources.labels import save_labels
 from nextscale.pipelines.stages import inputs
-from nextscale.pipelines.tools.commands.cli import main
-from nextscale.pipelines.tools.reports.report import write_report
+from nextscale.tools.commands.cli import main
+from nextscale.tools.reports.report import write_report
 from tests.pipelines.as_large import check_as_large
 from tests.scenes import EMBEDDINGS, add_photos, add_shapes, curate_scenes, query
 
