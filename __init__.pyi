@@ -36,6 +36,7 @@ from .packing.strategies import Packing as Packing
 from .packing.tensors import PackTensors as PackTensors
 from .packing.tensors import pack_tensors as pack_tensors
 from .packing.tensors import sequence_tensors as sequence_tensors
+from .pipelines.conversations.recipe import ConversationRecipe as ConversationRecipe
 from .pipelines.decisions.balance import Balance as Balance
 from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
@@ -73,7 +74,6 @@ from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
 from .pipelines.summary.result import RunResult as RunResult
 from .pipelines.texts.recipe import TextRecipe as TextRecipe
-from .pipelines.web.recipe import ConversationRecipe as ConversationRecipe
 from .pipelines.web.recipe import WebRecipe as WebRecipe
 from .tokenize_offline.extract_codes import ExtractCodes as ExtractCodes
 from .tools.api import Dataset as Dataset

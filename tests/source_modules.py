@@ -15,6 +15,15 @@ MAY_IMPORT = {
     "tools": {"pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
     "lab": {"tools", "pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
 }
+# The optional folders of pipelines/, each with the other optional folders that it needs.
+FEATURES = {
+    "texts": set(),
+    "web": {"texts"},
+    "conversations": {"texts", "web"},
+    "edits": set(),
+    "mixtures": set(),
+}
+MODALITY_FOLDERS = FEATURES.keys() - {"mixtures"}
 
 
 def modules(package: str) -> list[Path]:

@@ -250,7 +250,7 @@ CASES = {
 }
 WITHOUT_CASE = {
     "large_workspace": "It only builds the inputs of `forget` and `looking`.",
-    "mix_audit": "tests/pipelines/mix_audit/test_mix_audit.py runs the same audits with fewer images.",
+    "mix_audit": "tests/pipelines/mix_audit/test_mix_audit.py runs these audits on fewer images.",
     "cuda_training": "It compiles for minutes. tests/null_gpu/training.py runs both measurements.",
 }
 

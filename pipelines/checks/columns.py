@@ -20,7 +20,6 @@ from nextscale.pipelines.decisions.balance import check_topics
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, duplicate_columns, rule_columns
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import RULES_GATE, check_condition
-from nextscale.pipelines.edits.recipe import PairRecipe
 from nextscale.pipelines.engine.phase_spec import check_reads
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
@@ -38,7 +37,7 @@ from nextscale.pipelines.stages.recaption.images import (
 @singledispatch
 def check_rules(recipe: Recipe) -> None:
     """Raise ConfigError if a gate, rule, prompt or text template refers to an unknown column."""
-    check_scores(recipe)
+    recipe.check_score_columns(check_scores(recipe))
 
 
 @check_rules.register
@@ -74,17 +73,6 @@ def _check_image_rules(recipe: ImageRecipe) -> None:
 @check_rules.register
 def _check_video_rules(recipe: VideoRecipe) -> None:
     _check_caption_rules(recipe, check_scores(recipe), CLIP_CAPTIONS)
-
-
-@check_rules.register
-def _check_edit_rules(recipe: PairRecipe) -> None:
-    columns = check_scores(recipe)
-    instruction = recipe.documents.instruction
-    if instruction and instruction not in columns.names:
-        raise ConfigError(
-            f"documents.instruction names `{instruction}`, which no operator of `scores` writes: "
-            "add a `judge` whose rubric contains it"
-        )
 
 
 def check_scores(recipe: Recipe) -> pa.Schema:

@@ -1,11 +1,7 @@
 """Check the model weights, the workspace and the first samples of each source."""
 
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Sequence
 from functools import singledispatch
-from itertools import islice
-
-import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.providers import provider_of
@@ -13,34 +9,24 @@ from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.migrations.formats import read_workspace_format
 from nextscale.operators.encoders import with_encoders
 from nextscale.operators.image.blurred_boxes import require_corners
-from nextscale.operators.image.coordinates import find_sized_box
 from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.operator import Operator
-from nextscale.operators.text.text_probe import TextError
-from nextscale.operators.web.web_page import parse
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.first_samples import (
-    NOTED_SAMPLES,
     check_samples,
-    first_media,
     list_fields,
     samples_to_check,
 )
 from nextscale.pipelines.sources.joined_values import ALT_TEXT, JOINED_CAPTION
 from nextscale.pipelines.sources.listing import Listings, list_sources
-from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.samples import BARE_SAMPLES
 from nextscale.pipelines.sources.source import Source, SourceEntry
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
 from nextscale.pipelines.stages.recaption.images import caption_scorers, find_caption_scores
 from nextscale.pipelines.stages.select_frames import frame_operators
-from nextscale.pipelines.texts.recipe import TextRecipe
-from nextscale.pipelines.web.recipe import ConversationRecipe
-from nextscale.tokenize_offline import text
 
 
 @singledispatch
@@ -69,36 +55,6 @@ def _check_image_inputs(recipe: ImageRecipe) -> Listings:
 def _check_video_inputs(recipe: VideoRecipe) -> Listings:
     needs_captions = recipe.transitions.operator.engine == "given"
     return _check_workspace(recipe, frame_operators(recipe), needs_captions=needs_captions)
-
-
-@check_inputs.register
-def _check_text_inputs(recipe: TextRecipe) -> Listings:
-    listings = _check_workspace(recipe)
-    _check_chats(recipe, listings)
-    return listings
-
-
-@check_inputs.register
-def _check_conversation_inputs(recipe: ConversationRecipe) -> Listings:
-    listings = _check_workspace(recipe)
-    if recipe.documents.coordinates == "ignore":
-        return listings
-    for source in recipe.sources:
-        box = find_sized_box(_first_messages(source, listings[source.name]))
-        if box:
-            raise ConfigError(
-                f"source `{source.name}`: boxes such as {box} look like [x, y, width, height]: "
-                "convert them to [x0, y0, x1, y1], which can follow the crops of their images"
-            )
-    return listings
-
-
-def _first_messages(source: Source, entries: list[SourceEntry]) -> Iterator[list[str]]:
-    """Yield the texts of each of a source's first conversations."""
-    samples = list(islice(samples_to_check(source, entries), NOTED_SAMPLES))
-    for data in read_media(source, pa.Table.from_pylist(samples, BARE_SAMPLES))["bytes"]:
-        with suppress(TextError):  # The run records the error of such a row.
-            yield [part.text or "" for part in parse(data.as_py())]
 
 
 def _check_workspace(
@@ -143,6 +99,7 @@ def _check_workspace(
             box_field=box_field,
         )
     check_downloads(recipe, listings)
+    recipe.check_first_samples(listings)
     return listings
 
 
@@ -214,20 +171,3 @@ def reads_given_captions(recipe: ImageRecipe) -> bool:
     operator = recipe.captions.operator
     has_rule = any(scores & rule.columns for rule in recipe.decide.rules)
     return has_rule and not (operator.keep_given or recipe.captions.keep_given_if)
-
-
-def _check_chats(recipe: TextRecipe, listings: Listings) -> None:
-    """Raise ConfigError if a source starts with a chat, but the vocabulary has no chat tokens."""
-    if recipe.tokenize is None:
-        return
-    supports_chats = text.load(recipe.tokenize.operator.vocabulary).turn_tokens is not None
-    if supports_chats:
-        return
-
-    for source in recipe.sources:
-        first_sample = first_media(source, listings[source.name])
-        if first_sample is not None and first_sample.startswith(b'{"messages"'):
-            raise ConfigError(
-                f"source `{source.name}` contains chats, but the vocabulary of tokenize.operator "
-                f"has no {text.TURN_START}: use another vocabulary, or the default, Qwen2.5's"
-            )

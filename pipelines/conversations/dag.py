@@ -1,5 +1,6 @@
 """The DAG from conversations about images to packs (paper, 5.1 and 4)."""
 
+from nextscale.pipelines.conversations.recipe import ConversationRecipe
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.deduplicate import deduplicate
 from nextscale.pipelines.stages.extract_codes.extract_codes import extract_codes
@@ -7,7 +8,6 @@ from nextscale.pipelines.stages.filter_and_resample import filter_and_resample
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.pack.pack import pack
 from nextscale.pipelines.web.build_documents import build_documents
-from nextscale.pipelines.web.recipe import ConversationRecipe
 from nextscale.pipelines.web.score import score
 
 

@@ -16,7 +16,7 @@ class Conversations(Chats, Interleaved):
     name = "conversation"
     plural = "conversations"
     heading = "Conversations"
-    recipe = "nextscale.pipelines.web.recipe:ConversationRecipe"
+    recipe = "nextscale.pipelines.conversations.recipe:ConversationRecipe"
     example = "messages"
     split_key_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
 

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+import pyarrow as pa
+
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.edits.decoded_pair import DecodedPair
 from nextscale.operators.edits.edit_types import EditTypes
@@ -66,6 +68,7 @@ class PairRecipe(Recipe):
     """A recipe whose sources contain image edits: input images, an instruction and the result."""
 
     media: ClassVar[str] = "pair"
+    dag: ClassVar[str] = "nextscale.pipelines.edits.dag:build"
     images_per_document: ClassVar[int] = 2
     samples_per_part: ClassVar[int] = 1_024
 
@@ -94,6 +97,14 @@ class PairRecipe(Recipe):
                     f"source `{source.name}` has `generated: true`, but no server: add `generate: "
                     "{operator: {base_url: http://localhost:8001/v1, model: NAME}}`"
                 )
+
+    def check_score_columns(self, columns: pa.Schema) -> None:
+        instruction = self.documents.instruction
+        if instruction and instruction not in columns.names:
+            raise ConfigError(
+                f"documents.instruction names `{instruction}`, which no operator of `scores` "
+                "writes: add a `judge` whose rubric contains it"
+            )
 
     def media_phase(self, source: Source) -> Downloads | Generate | None:
         return self.generate if source.has_generated_outputs else self.downloads

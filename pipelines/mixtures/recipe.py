@@ -11,6 +11,7 @@ from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import TASKS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIXTURE_PREFIX, VALIDATION_SUFFIX, Tables
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.recipes.built_in import built_in_recipes, recipe_path, split_tag
@@ -179,6 +180,11 @@ class Mixture(PackOptions):
     def held_out_table(self) -> str:
         """The table of the samples that any dataset holds out, and of their relatives."""
         return Tables.HELD_OUT.of(MIXTURE_PREFIX + self.name)
+
+    def needs_validation(self, packs: TableRecord | None) -> bool:
+        """Return whether a training run also reads the validation packs."""
+        # The datasets decide this, and `pack` has stored the result.
+        return load_record(self.storage, Tables.PACKS.of(self.validation_name)) is not None
 
 
 def default_seed(name: str) -> int:

@@ -10,6 +10,7 @@ from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, noise_varian
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.mixtures.exclusions import resolve_exclusions
 from nextscale.pipelines.mixtures.recipe import Mixture, MixtureComponent
 from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.hold_out.hold_out import HeldOutTable, load_split
@@ -18,7 +19,7 @@ from nextscale.pipelines.stages.pack.pack import validation_packs
 from nextscale.pipelines.stages.pack.prefixes import identify_prefix
 from nextscale.pipelines.stages.pack.selection import has_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent
-from nextscale.pipelines.stages.pack.used_documents import resolve_exclusions, with_duplicates
+from nextscale.pipelines.stages.pack.used_documents import with_duplicates
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline.protocol import VisualTokenizer
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale

@@ -55,6 +55,7 @@ from nextscale.pipelines.ray_data.steps import (
 )
 from nextscale.pipelines.ray_data.texts import read_final_texts, route_rows
 from nextscale.pipelines.recipes.images import AUTO, ImageDocuments, ImageRecipe
+from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.videos import Frames, VideoRecipe
 from nextscale.pipelines.sources.source import check_name
@@ -62,7 +63,6 @@ from nextscale.pipelines.stages.build_documents.images import document_operator,
 from nextscale.pipelines.stages.inputs import DocumentTasks
 from nextscale.pipelines.stages.recaption.images import caption_operator, prompt_scores
 from nextscale.pipelines.stages.select_frames import frame_operators
-from nextscale.pipelines.texts.recipe import TextRecipe
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -221,7 +221,7 @@ def score_texts(
     ``column`` must contain strings. The other arguments and the errors are the same as for
     `score_images`.
     """
-    recipe = _build_recipe(TextRecipe, **_score_sections(operators, None))
+    recipe = _build_recipe(recipe_class("text"), **_score_sections(operators, None))
     step = _score_step(recipe, Media(column, "strings"), None)
     return map_step(dataset, step, batch_rows, options)
 

@@ -134,6 +134,7 @@ class ImageRecipe(Recipe):
     """A recipe whose sources contain images."""
 
     media: ClassVar[str] = "image"
+    dag: ClassVar[str] = "nextscale.pipelines.images:build"
 
     probe: Probe = field(default_factory=Probe)  # How images are decoded for scoring.
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)

@@ -18,11 +18,19 @@ class Kind(NamedTuple):
     # The function that runs a training of the lab. It receives the dataclass, and returns the words
     # of the command to suggest next.
     train: str = ""
+    # The function that trains the decoder on the packs of such a file. It receives the file and its
+    # overrides, and returns the folder of the run.
+    train_decoder: str = ""
 
 
 KINDS = {
     "dataset": Kind("run", "sources"),
-    "mixture": Kind("pack", "components", "nextscale.pipelines.mixtures.recipe:Mixture"),
+    "mixture": Kind(
+        command="pack",
+        key="components",
+        recipe="nextscale.pipelines.mixtures.recipe:Mixture",
+        train_decoder="nextscale.pipelines.mixtures.train:train_mixture",
+    ),
     "comparison": Kind("compare", "variants", "nextscale.lab.compare.experiment:Experiment"),
     "decoder_training": Kind("train", "packs", "nextscale.trainer.config:TrainConfig"),
     "reinforce": Kind(

@@ -35,6 +35,7 @@ from nextscale.infra.sql.scope import Scope
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.inner_references import InnerReferences
@@ -70,6 +71,7 @@ from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_expression
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.benchmarks import BenchmarkImages, BenchmarkTexts
+from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import NamedTokenizer, VisualTokenizer, check_attributes
@@ -264,6 +266,7 @@ class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
     media: ClassVar[str]  # The name of the recipe's `Modality`.
+    dag: ClassVar[str]  # The import path of the function that runs its stages.
     inner_images: ClassVar[str] = "page_images"  # The column that `InnerEmbeddings` reads.
     images_per_document: ClassVar[int] = 1  # A typical number, which sizes batches of documents.
     # The size of a part of documents or tokens. With images of 100 kB, a file has about 200 MB.
@@ -562,6 +565,12 @@ class Recipe:
             f"the recipe of `{self.dataset}` does not have a `{section}` section: {advice}"
         )
 
+    def check_score_columns(self, columns: pa.Schema) -> None:
+        """Raise ConfigError if a section names a column that the scores lack."""
+
+    def check_first_samples(self, listings: Listings) -> None:
+        """Raise ConfigError if the first samples of a source do not suit the recipe."""
+
     def check_sampling(self) -> None:
         """Raise ConfigError if ``nextscale estimate`` cannot draw samples from the sources."""
 
@@ -819,6 +828,20 @@ class Recipe:
     def validation_name(self) -> str:
         """Name of the packs of the held-out samples."""
         return self.tokens_name + VALIDATION_SUFFIX
+
+    def needs_validation(self, packs: TableRecord | None) -> bool:
+        """Return whether a training run on these packs also reads the validation packs."""
+        return bool(self.hold_out) and not (packs and self._holds_out_nothing(packs))
+
+    def _holds_out_nothing(self, packs: TableRecord) -> bool:
+        """Return whether `hold_out` was applied to the current packs, but selected no document."""
+        if self.train and "packs" in self.train:  # Earlier packs have their own validation packs.
+            return False
+        held_out = load_record(self.storage, Tables.HELD_OUT.of(self.dataset))
+        # `curate` also computes the split, and the packs may then still be those from before it.
+        if held_out is None or packs.inputs.get(held_out.table) != held_out.settings:
+            return False
+        return load_record(self.storage, Tables.PACKS.of(self.validation_name)) is None
 
     def pools(self, curate_only: bool = False) -> dict[str, Pool]:
         """Return each worker pool by its section's name. ``curate_only`` omits `tokenize`."""

@@ -1,22 +1,37 @@
 """The trainer's settings that follow from the section ``train`` of a dataset or a mixture."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import PINS, Tables, parse_table, tag_pin
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import TableRecord, load_record, load_versions
+from nextscale.infra.tables.records import TableRecord, load_versions
 
-if TYPE_CHECKING:  # Training on given packs does not need the packages of recipes.
-    from nextscale.pipelines.mixtures.recipe import Mixture
-    from nextscale.pipelines.recipes.recipe import Recipe
+if TYPE_CHECKING:
     from nextscale.trainer.config import TrainConfig
 
 
-def train_config(
-    recipe: "Recipe | Mixture", packs: TableRecord | None = None
-) -> "TrainConfig | None":
+class Trainable(Protocol):
+    """A recipe that has packs, and may have a section ``train``."""
+
+    @property
+    def train(self) -> dict[str, Any] | None: ...
+    @property
+    def as_of(self) -> str | None: ...
+    @property
+    def storage(self) -> Storage: ...
+    @property
+    def packs_table(self) -> str: ...
+    @property
+    def validation_name(self) -> str: ...
+
+    def needs_validation(self, packs: TableRecord | None) -> bool:
+        """Return whether a training run on these packs also reads the validation packs."""
+
+
+def train_config(recipe: Trainable, packs: TableRecord | None = None) -> "TrainConfig | None":
     """Return the trainer's settings, or None if the recipe has no ``train`` section.
 
     Each version of the packs has its own output folder. Without ``packs``, the folder's name is a
@@ -40,41 +55,21 @@ def train_config(
 
     # The trainer gets the whole table, because later folders contain appended packs.
     settings.setdefault("packs", _locate(recipe, recipe.packs_table))
-    if _needs_validation(recipe, packs):
+    if recipe.needs_validation(packs):
         settings.setdefault(
             "validation_packs", _locate(recipe, Tables.PACKS.of(recipe.validation_name))
         )
     return build(TrainConfig, settings, "train")
 
 
-def _locate(recipe: "Recipe | Mixture", table: str) -> str:
+def _locate(recipe: Trainable, table: str) -> str:
     """Return the path that opens a table of packs, or its version in the recipe's tag."""
     return recipe.storage.path(f"{table}/{tag_pin(recipe.as_of)}" if recipe.as_of else table)
 
 
-def runs_folder(recipe: "Recipe | Mixture") -> str:
+def runs_folder(recipe: Trainable) -> str:
     """Return the default folder of a recipe's training runs, relative to its workspace."""
     return f"train/{parse_table(recipe.packs_table).name}"
-
-
-def _needs_validation(recipe: "Recipe | Mixture", packs: TableRecord | None) -> bool:
-    """Return whether a run on these packs also reads the recipe's validation packs."""
-    from nextscale.pipelines.mixtures.recipe import Mixture
-
-    if isinstance(recipe, Mixture):  # Its datasets decide this, and `pack` has stored the result.
-        return load_record(recipe.storage, Tables.PACKS.of(recipe.validation_name)) is not None
-    return bool(recipe.hold_out) and not (packs and _holds_out_nothing(recipe, packs))
-
-
-def _holds_out_nothing(recipe: "Recipe", packs: TableRecord) -> bool:
-    """Return whether `hold_out` was applied to the current packs, but selected no document."""
-    if recipe.train and "packs" in recipe.train:  # Earlier packs have their own validation packs.
-        return False
-    held_out = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
-    # `curate` also computes the split, and the packs may then still be those from before it.
-    if held_out is None or packs.inputs.get(held_out.table) != held_out.settings:
-        return False
-    return load_record(recipe.storage, Tables.PACKS.of(recipe.validation_name)) is None
 
 
 def first_folder(packs: TableRecord) -> str:
@@ -85,7 +80,7 @@ def first_folder(packs: TableRecord) -> str:
     return packs.parts[0].file.partition("/")[0]
 
 
-def load_pinned_packs(recipe: "Recipe | Mixture") -> TableRecord | None:
+def load_pinned_packs(recipe: Trainable) -> TableRecord | None:
     """Return the older version of the packs that ``train.packs`` selects, or None if it is unset.
 
     Raises ConfigError unless the setting is the path of a pin, which an earlier run has written to

@@ -108,6 +108,7 @@ class VideoRecipe(Recipe):
     """A recipe whose sources contain videos."""
 
     media: ClassVar[str] = "video"
+    dag: ClassVar[str] = "nextscale.pipelines.videos:build"
     images_per_document: ClassVar[int] = 4
     inner_images: ClassVar[str] = "frames"
 

@@ -12,6 +12,11 @@ from nextscale.operators.text.text_probe import TextProbe
 from nextscale.pipelines.decisions.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.sources.first_samples import (
+    first_media,
+)
+from nextscale.pipelines.sources.listing import Listings
+from nextscale.tokenize_offline import text
 
 
 def text_pool() -> Pool:
@@ -40,6 +45,7 @@ class TextRecipe(Recipe):
     """A recipe whose sources contain texts."""
 
     media: ClassVar[str] = "text"
+    dag: ClassVar[str] = "nextscale.pipelines.texts.dag:build"
     samples_per_part: ClassVar[int] = 65_536  # This suits texts of about 3 kB.
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
@@ -59,3 +65,20 @@ class TextRecipe(Recipe):
             )
         others = (item for item in group.operators if not isinstance(item, TextProbe))
         return (TextProbe(), *others)
+
+    def check_first_samples(self, listings: Listings) -> None:
+        """Raise ConfigError if a source starts with a chat, but the vocabulary has no turns."""
+        if self.tokenize is None:
+            return
+        supports_chats = text.load(self.tokenize.operator.vocabulary).turn_tokens is not None
+        if supports_chats:
+            return
+
+        for source in self.sources:
+            first_sample = first_media(source, listings[source.name])
+            if first_sample is not None and first_sample.startswith(b'{"messages"'):
+                raise ConfigError(
+                    f"source `{source.name}` contains chats, but the vocabulary of "
+                    f"tokenize.operator has no {text.TURN_START}: use another vocabulary, or the "
+                    "default, Qwen2.5's"
+                )

@@ -10,7 +10,6 @@ import pkgutil
 import uuid
 from contextlib import suppress
 from importlib.util import find_spec
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nextscale.infra.config import Overrides, load
@@ -26,8 +25,9 @@ from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.recipes.kinds import check_kind
+from nextscale.pipelines.recipes.kinds import KINDS, check_kind
 from nextscale.pipelines.recipes.training import (
+    Trainable,
     first_folder,
     load_pinned_packs,
     runs_folder,
@@ -37,7 +37,6 @@ from nextscale.pipelines.recipes.training import (
 if TYPE_CHECKING:
     # Most commands import this module, but only a few need the trainer's settings, and training on
     # given packs does not need the packages of recipes.
-    from nextscale.pipelines.mixtures.recipe import Mixture
     from nextscale.pipelines.recipes.recipe import Recipe
     from nextscale.tokenize_offline.extract_codes import ExtractCodes
     from nextscale.trainer.config import TrainConfig
@@ -59,50 +58,18 @@ def train_decoder(name: str, overrides: Overrides = ()) -> str:
         config = load(TrainConfig, recipe_path(name), overrides)
         _train(config, f"train {config.packs}")
         return config.output
-    if kind == "mixture":
-        return _train_mixture(name, overrides)
+    if KINDS[kind].train_decoder:
+        return pkgutil.resolve_name(KINDS[kind].train_decoder)(name, overrides)
 
     from nextscale.pipelines.recipes.load import load_recipe  # This needs the extra `query`.
 
     recipe = load_recipe(name, overrides)
     recipe.require_section("tokenize")
     recipe.require_section("train")
-    return train_packs(recipe, _load_packs(recipe, name))
+    return train_packs(recipe, load_packs(recipe, name))
 
 
-def _train_mixture(name: str, overrides: Overrides) -> str:
-    """Train on the packs of a mixture, and return the folder of the run."""
-    from nextscale.pipelines.mixtures.recipe import load_mixture
-
-    mixture, folder = load_mixture(name, overrides)
-    config = train_config(mixture)
-    if config is None:
-        raise ConfigError(
-            f"the mixture {name} does not have a `train` section: add "
-            "`train: {steps: 1000, epochs: 100}`"
-        )
-    packs = _load_packs(mixture, name)
-    # Only samples need the tokenizers, so other runs work without the recipes of the datasets.
-    has_prompts = config.prompts or config.text_prompts
-    operator = _load_tokenizers(mixture, folder) if has_prompts else None
-    return _train_with_lease(mixture, packs, operator)
-
-
-def _load_tokenizers(mixture: "Mixture", folder: Path) -> "ExtractCodes | None":
-    """Return the operator that tokenizes a mixture's images, or None if it names no recipes."""
-    from nextscale.pipelines.mixtures.recipe import load_component_recipe
-
-    recipes = [
-        load_component_recipe(mixture, component, recipe_path(component.recipe, folder))
-        for component in mixture.components
-        if component.recipe
-    ]
-    # All recipes have the same vocabulary, but those of texts may name any visual tokenizer.
-    leading = max(recipes, key=lambda recipe: recipe.has_images, default=None)
-    return leading.tokenize.operator if leading and leading.tokenize else None
-
-
-def _load_packs(recipe: "Recipe | Mixture", name: str) -> TableRecord:
+def load_packs(recipe: Trainable, name: str) -> TableRecord:
     """Return the record of a recipe's packs. ``name`` is its file, for the error message."""
     advice = f"run `nextscale pack {name}` first, or name another workspace with workspace=PATH"
     if recipe.as_of and load_record(recipe.storage, recipe.packs_table) is None:
@@ -147,12 +114,10 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
                 f"{selected.table} has {name} {selected.metadata[name]}, the recipe's tokenizer "
                 f"has {value}: use the tokenizer of the packs, or run `nextscale pack` again"
             )
-    return _train_with_lease(recipe, packs, operator)
+    return train_with_lease(recipe, packs, operator)
 
 
-def _train_with_lease(
-    recipe: "Recipe | Mixture", packs: TableRecord, operator: "ExtractCodes | None"
-) -> str:
+def train_with_lease(recipe: Trainable, packs: TableRecord, operator: "ExtractCodes | None") -> str:
     """Run a recipe's section ``train``, and return its folder. ``operator`` decodes samples."""
     config = train_config(recipe, packs)
     assert config is not None
@@ -224,7 +189,7 @@ def _add_run_to_catalog(config: "TrainConfig") -> None:
             write_catalog(storage)
 
 
-def train_state(recipe: "Recipe | Mixture", packs: TableRecord) -> State:
+def train_state(recipe: Trainable, packs: TableRecord) -> State:
     """Return whether the run on these packs is missing, partial or done, according to its log."""
     config = train_config(recipe, packs)
     assert config is not None

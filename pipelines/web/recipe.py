@@ -1,14 +1,12 @@
-"""Recipes of texts and images in their order: web documents and conversations."""
+"""Recipes of web documents: texts and images in their order."""
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.embeddings.reference_images import ReferenceImages
-from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, is_for_images, with_decoder
 from nextscale.operators.operator import Operator, name_of
-from nextscale.operators.web.conversation_document import ConversationDocument
 from nextscale.operators.web.decoded_page import DecodedPage
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
@@ -29,6 +27,7 @@ class WebRecipe(Recipe):
     """A recipe whose sources contain web documents."""
 
     media: ClassVar[str] = "web"
+    dag: ClassVar[str] = "nextscale.pipelines.web.dag:build"
     images_per_document: ClassVar[int] = 4
     samples_per_part: ClassVar[int] = 512
 
@@ -88,42 +87,3 @@ class WebRecipe(Recipe):
             return self._compare_all_images(operator, "page_images", self.selection.probe)
         # `FrameScores` runs a single-image operator on all images, as it does for a clip's frames.
         return FrameScores(operator, all_images=True) if is_for_images(operator) else operator
-
-
-@dataclass(frozen=True, kw_only=True)
-class ConversationDocuments(LevelDocuments):
-    """Documents of conversations. All images are stored at the same resolution."""
-
-    # Unit of the box and point coordinates in the messages. They are adjusted to the crop.
-    coordinates: Unit = "auto"
-
-
-@dataclass(frozen=True, kw_only=True, repr=False)
-class ConversationRecipe(WebRecipe):
-    """A recipe whose sources contain conversations with images."""
-
-    media: ClassVar[str] = "conversation"
-
-    documents: ConversationDocuments = field(default_factory=ConversationDocuments)
-
-    @property
-    def document_operator(self) -> WebDocument:
-        section = self.documents
-        return ConversationDocument(
-            self.level,
-            section.jpeg_quality,
-            self.image_sizes,
-            section.max_cropped,
-            coordinates=section.coordinates,
-        )
-
-    @property
-    def noise_rates(self) -> tuple[str, ...]:
-        return ("rate", "condition_rate")
-
-    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """Return the same operators as for web pages, but keep images that appear repeatedly."""
-        return tuple(
-            replace(operator, keep_repeated=True) if isinstance(operator, WebImages) else operator
-            for operator in super().media_operators(group)
-        )

@@ -7,7 +7,7 @@ import pytest
 import nextscale
 from nextscale.infra import config
 from nextscale.tests.inference.serving import serve_llama_cpp, write_recipe
-from tests.tools.init.starter_data import write_edit, write_event
+from nextscale.tests.tools.init.starter_data import write_edit, write_event
 
 pytestmark = pytest.mark.nightly
 

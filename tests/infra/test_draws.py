@@ -57,7 +57,8 @@ def test_derived_seeds_differ_and_fit_into_32_signed_bits() -> None:
 
 def test_no_stage_or_report_seeds_a_generator_without_a_purpose() -> None:
     generator = re.compile(r"(?:\bRandom|default_rng|RandomState)\((?!derive_seed)")
-    files = [*(ROOT / "pipelines").rglob("*.py"), *(ROOT / "operators").rglob("*.py")]
+    folders = ("pipelines", "tools", "operators")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
     offenders = {path.name for path in files if generator.search(path.read_text())}
     # These choose pixels and the lengths of synthetic documents, but no samples.
     assert offenders == {"camera_motion.py", "calibrate.py"}

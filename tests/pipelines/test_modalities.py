@@ -2,6 +2,7 @@
 
 import ast
 import json
+import pkgutil
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.recipes.load import load_recipe, recipe_class
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.schema import recipe_schema
-from nextscale.pipelines.run import DAGS, check
+from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
 from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
@@ -114,8 +115,7 @@ def test_the_registration_recipe_and_starter_of_a_modality_agree(modality: Modal
     class_ = recipe_class(modality.name)
     assert MODALITIES[modality.name].endswith(f":{type(modality).__name__}")
     assert class_.media == modality.name
-    # An uninitialised recipe is enough to look up the pipeline.
-    assert class_ in DAGS
+    assert callable(pkgutil.resolve_name(class_.dag))
     # The starter recipe names its modality in a line "media: ...". The default is image.
     starter_media = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
     assert (starter_media or ["image"]) == [modality.name]
@@ -174,7 +174,7 @@ def test_conditions_on_media_are_found(code: str) -> None:
 def test_only_the_registry_branches_on_the_name_of_a_modality() -> None:
     files_with_conditions = [
         str(path.relative_to(ROOT))
-        for path in (*modules("pipelines"), *modules("infra"))
+        for path in (*modules("pipelines"), *modules("tools"), *modules("infra"))
         # This module runs before a modality can be imported.
         if path != ROOT / "tools/commands/extras.py"
         for _ in conditions_on_media(parse_module(path))

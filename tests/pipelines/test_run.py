@@ -3,6 +3,7 @@
 import ast
 import inspect
 import json
+import pkgutil
 import shutil
 from dataclasses import replace
 
@@ -20,11 +21,13 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.plan import guard
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments
-from nextscale.pipelines.recipes.load import build_recipe, load_recipe
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe, recipe_class
 from nextscale.pipelines.recipes.recipe import Pack
-from nextscale.pipelines.run import DAGS, curate, outdated_tables, require_pools
+from nextscale.pipelines.run import curate, outdated_tables, require_pools
 from nextscale.pipelines.sources.listing import Listing
+from nextscale.pipelines.sources.source import MODALITIES
 from nextscale.pipelines.stages.extract_codes import extract_codes
+from tests.source_modules import MODALITY_FOLDERS
 
 
 @pytest.mark.integration
@@ -167,15 +170,18 @@ def test_recipes_built_in_python_are_validated_and_normalised(texts, tmp_path, m
     assert (source.media, source.path) == ("text", str(tmp_path / "rows"))
 
 
-@pytest.mark.parametrize("build", DAGS.values(), ids=lambda build: build.__module__)
-def test_a_dag_is_a_straight_list_of_the_stages_that_messages_name(build):
+@pytest.mark.parametrize("media", MODALITIES)
+def test_a_dag_is_a_straight_list_of_the_stages_that_messages_name(media):
+    build = pkgutil.resolve_name(recipe_class(media).dag)
     [function] = ast.parse(inspect.getsource(build)).body
     calls = [statement.value for statement in function.body[1:]]  # The first is the docstring.
     names = [call.func.id for call in calls]
     assert names == [stage for stage in STAGES if stage in names]
     for name in names:
-        # Each stage has a file or a folder of its name.
-        assert build.__globals__[name].__module__.split(".")[2:4] == ["stages", name]
+        # Each stage has a file or a folder of its name, in `stages` or in a modality's folder.
+        folder, file = build.__globals__[name].__module__.split(".")[2:4]
+        assert folder == "stages" or folder in MODALITY_FOLDERS
+        assert file == name
 
 
 @pytest.mark.parametrize("name", ["demo", "demo_clips", "edits", "texts", "web_documents"])
