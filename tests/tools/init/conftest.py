@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the workspace tools."""
+"""Fixtures for the tests of `nextscale init`."""
 
 from functools import lru_cache
 
