@@ -1,6 +1,7 @@
 """The conversation modality: chats with images, in the layout of `operators.web.web_page`."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from nextscale.operators.text.text_probe import TextError
@@ -17,6 +18,7 @@ class Conversations(Chats, Interleaved):
     plural = "conversations"
     heading = "Conversations"
     recipe = "nextscale.pipelines.conversations.recipe:ConversationRecipe"
+    starter = Path(__file__).with_name("starter.yaml")
     example = "messages"
     split_key_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
 

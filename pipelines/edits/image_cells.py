@@ -12,11 +12,11 @@ from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.edits.columns import Step
 from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.file_paths import FileFinder, candidate_paths
 from nextscale.pipelines.sources.formats import parquet
 from nextscale.pipelines.sources.media_files import read_files
-from nextscale.pipelines.sources.pair_columns import Step
 from nextscale.pipelines.sources.source import Errors, Source, failure
 
 MAX_BORDER_STD = 16  # The grey levels of a plain border vary this much after JPEG compression.

@@ -4,6 +4,7 @@ The package `sources.pairs` indexes and reads them.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -43,6 +44,7 @@ class Pairs(Modality):
     plural = "pairs"
     heading = "Pairs"
     recipe = "nextscale.pipelines.edits.recipe:PairRecipe"
+    starter = Path(__file__).with_name("starter.yaml")
     example = "edit"
     kinds = ("pairs", "folder", "webdataset", *TABLE_KINDS)
     columns_line = "columns: {images: [INPUT, OUTPUT], instruction: TEXT}"

@@ -10,12 +10,12 @@ from typing import Any
 
 from nextscale.infra.schema import sample_id
 from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.edits.columns import EditTurn, Step
 from nextscale.pipelines.edits.image_cells import images_of_step
 from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.formats.metadata import sanitize_text, to_json
 from nextscale.pipelines.sources.formats.tar_records import PairImage
 from nextscale.pipelines.sources.keys import set_key, table_sample
-from nextscale.pipelines.sources.pair_columns import EditTurn, Step
 from nextscale.pipelines.sources.source import (
     Record,
     Source,

@@ -6,7 +6,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.pipelines.sources.media_files import read_files
-from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 

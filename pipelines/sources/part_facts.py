@@ -21,7 +21,7 @@ from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.media_files import outside_error, path_of
-from nextscale.pipelines.sources.page_images import list_image_paths
+from nextscale.pipelines.sources.named_images import list_image_paths
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import OTHER_FOLDER, split_of_sample, split_of_table
 from nextscale.pipelines.sources.source import Source

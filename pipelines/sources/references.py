@@ -37,7 +37,7 @@ from nextscale.pipelines.sources.formats.text_tables import TextRow
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import outside_error
 from nextscale.pipelines.sources.modalities.images import Images
-from nextscale.pipelines.sources.page_images import read_page_images
+from nextscale.pipelines.sources.named_images import read_page_images
 from nextscale.pipelines.sources.selection import select_files
 from nextscale.pipelines.sources.source import File, Source, TableOptions
 

@@ -31,9 +31,9 @@ from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.text import AUTO, check_encoding
 from nextscale.infra.video.process import VideoProcess
+from nextscale.pipelines.edits.columns import PRESETS, PairColumns, Preset
 from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.limits import MAX_FILE_BYTES
-from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns, Preset
 from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 
 # The `Modality` class for each value of the recipe key `media`. It is imported on first use.
@@ -57,6 +57,7 @@ KINDS = {
     "pairs": "pair",
 }
 TABLE_KINDS = ("parquet", "jsonl", "csv", "list")
+STARTERS = Path(__file__).parents[1] / "recipes" / "starters"  # Those of images and videos.
 SHARD = "{shard}"  # In the path of `Annotations`, this stands for each tar or table of the source.
 
 Row = dict[str, Any]  # One row of the table `samples`.
@@ -500,6 +501,7 @@ class Modality(ABC):
     plural: str  # The name on the command line, as in `nextscale init images`.
     heading: str  # The heading above the samples in the report.
     recipe: str  # The import path of the `Recipe` class, which is in a higher layer.
+    starter: Path  # The recipe that `nextscale init` fills in.
 
     kinds: tuple[str, ...]  # The kinds of sources that can contain this modality.
     settings: tuple[str, ...] = ()  # Fields of `Source`, besides columns, that affect the samples.
@@ -554,11 +556,6 @@ class Modality(ABC):
     def has_captions(self) -> bool:
         """Whether documents contain a sample's caption, which a person can therefore correct."""
         return self.example in ("image", "edit", "clip")
-
-    @property
-    def starter(self) -> Path:
-        """The path of the recipe that `nextscale init` fills in."""
-        return Path(__file__).parents[1] / "recipes" / "starters" / f"{self.plural}.yaml"
 
     @abstractmethod
     def columns(self, source: Source) -> tuple[str, ...]:

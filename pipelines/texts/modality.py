@@ -3,6 +3,7 @@
 import json
 from abc import abstractmethod
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -150,6 +151,7 @@ class Texts(Chats):
     plural = "texts"
     heading = "Texts"
     recipe = "nextscale.pipelines.texts.recipe:TextRecipe"
+    starter = Path(__file__).with_name("starter.yaml")
     kinds: tuple[str, ...] = (*TABLE_KINDS, "folder", "webdataset")
     suffixes = frozenset({"txt", "md"})
     max_file_bytes = MAX_ROW_BYTES

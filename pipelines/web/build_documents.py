@@ -9,7 +9,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run

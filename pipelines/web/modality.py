@@ -5,6 +5,7 @@ import re
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -23,7 +24,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     metadata_columns,
     require_columns,
 )
-from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Row, Source, failure
 from nextscale.pipelines.texts.json_rows import JsonRows
@@ -122,6 +123,7 @@ class WebDocuments(Interleaved):
     plural = "web"
     heading = "Documents"
     recipe = "nextscale.pipelines.web.recipe:WebRecipe"
+    starter = Path(__file__).with_name("starter.yaml")
     example = "messages"
     is_crawled = True
     columns_line = "texts_column: COLUMN"

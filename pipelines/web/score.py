@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.sources.page_images import image_places, read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import image_places, read_page_images, wanted_names
 from nextscale.pipelines.stages.context import Run, Scored
 from nextscale.pipelines.stages.inputs import SampleInput
 from nextscale.pipelines.stages.score.score import score as score_samples

@@ -1,6 +1,6 @@
 """Adapt a *starter*, the commented recipe that `nextscale init` completes, to a user's situation.
 
-Each modality has a starter in ``recipes/starters``, and the paper's recipes are beside their DAGs.
+Each modality has a starter (`Modality.starter`), and the paper's recipes are beside their DAGs.
 All are plain YAML that runs as it is. This module removes what an installation cannot run, and
 takes a few sections from ``recipes/starters/variants``.
 """

@@ -7,13 +7,15 @@ RECIPE_SUFFIXES = (".yaml", ".yml")
 # The paper's recipes for images and videos are stored beside their DAGs.
 PAPER_IMAGES = BUILT_IN.parents[1] / "images.yaml"
 PAPER_VIDEOS = BUILT_IN.parents[1] / "videos.yaml"
-_STORED_ELSEWHERE = {BUILT_IN / "photos.yaml": PAPER_IMAGES, BUILT_IN / "clips.yaml": PAPER_VIDEOS}
+# The folder of an optional feature has its own `built_in`. All recipes share one set of names.
+_FILES = {path.stem: path for path in BUILT_IN.parents[1].glob("*/built_in/*.yaml")}
+_FILES |= {"photos": PAPER_IMAGES, "clips": PAPER_VIDEOS}
+_STORED_AT = {BUILT_IN / f"{name}.yaml": path for name, path in _FILES.items()}
 
 
 def built_in_recipes() -> dict[str, Path]:
     """Return the file of each built-in recipe, by the recipe's name."""
-    paths = sorted([*BUILT_IN.glob("*.yaml"), *_STORED_ELSEWHERE])
-    return {path.stem: _STORED_ELSEWHERE.get(path, path) for path in paths}
+    return {path.stem: _STORED_AT[path] for path in sorted(_STORED_AT)}
 
 
 def is_recipe(name: str) -> bool:
@@ -46,12 +48,12 @@ def recipe_path(name: str | Path, folder: Path = Path()) -> Path:
             user's copy in the current folder takes precedence.
     """
     candidates = [folder / name, Path(name)]
-    if folder == BUILT_IN:
-        candidates.reverse()
+    if folder.name == BUILT_IN.name and folder.parent.parent == BUILT_IN.parents[1]:
+        candidates = [Path(name), BUILT_IN / name]
     candidates.append(BUILT_IN / f"{name}.yaml")
 
     for candidate in candidates:
-        path = _STORED_ELSEWHERE.get(candidate, candidate)
+        path = _STORED_AT.get(candidate, candidate)
         if path.exists() and not path.is_dir():
             return path
     return Path(name)

@@ -42,6 +42,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import (
+    STARTERS,
     TABLE_KINDS,
     Columns,
     Errors,
@@ -65,6 +66,7 @@ class Images(Modality):
     plural = "images"
     heading = "Images"
     recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
+    starter = STARTERS / "images.yaml"
     example = "image"
     # The scores of an image take 6 kB, and one task merges a part. A tar often has 10,000 images.
     files_per_part = 4

@@ -21,6 +21,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 from nextscale.pipelines.sources.formats.video_rows import clip_key, video_rows
 from nextscale.pipelines.sources.media_files import hash_located_videos, locate
 from nextscale.pipelines.sources.source import (
+    STARTERS,
     TABLE_KINDS,
     Columns,
     Errors,
@@ -43,6 +44,7 @@ class Videos(Modality):
     plural = "videos"
     heading = "Clips"
     recipe = "nextscale.pipelines.recipes.videos:VideoRecipe"
+    starter = STARTERS / "videos.yaml"
     example = "clip"
     kinds = ("folder", "webdataset", *TABLE_KINDS)
     settings = ("video_stream",)

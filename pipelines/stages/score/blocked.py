@@ -20,7 +20,7 @@ from nextscale.pipelines.decisions.columns import describe_columns, score_schema
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.image_files import read_image_files
-from nextscale.pipelines.sources.page_images import image_places
+from nextscale.pipelines.sources.named_images import image_places
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import SampleInput
 

@@ -13,7 +13,7 @@ from PIL import Image
 
 import nextscale
 from nextscale.infra.sql import catalog
-from nextscale.pipelines import recipes
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.run import curate
 from nextscale.tools.reports.report import write_report
 from tests.pipelines.saved_projects import build_project, restore_project
@@ -114,7 +114,7 @@ def test_documents_stay_shifted_without_alignment_or_for_subject_tasks(edits, se
 
 
 def test_the_papers_recipe_also_sends_zoom_and_brightness_edits_to_the_judge(edits):
-    paper = yaml.safe_load((Path(recipes.__file__).parent / "built_in/edits.yaml").read_text())
+    paper = yaml.safe_load(recipe_path("edits").read_text())
     # The judge gets the pairs that pass the rules. Those for the alignment must keep all five.
     assert paper["scores"][-1]["gate"] == "rules"
     rules = {rule["name"]: rule["keep"] for rule in paper["decide"]["rules"]}

@@ -9,11 +9,11 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.edits.columns import PRESETS, PairColumns
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source, find_modality
 from nextscale.tools.init.layouts.detect import detect_layout

@@ -15,11 +15,11 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.part_files import PARQUET_SUFFIXES
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.edits.columns import PairColumns
 from nextscale.pipelines.engine import dataflow
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources import index, join, joined_tables
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.source import Annotations, Source
 from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
 from nextscale.tools.forget.removal import select_samples

@@ -10,13 +10,13 @@ import pytest
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.edits.columns import PairColumns
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.media_files import outside_error
-from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.web.score import WebInput

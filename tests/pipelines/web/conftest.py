@@ -2,4 +2,4 @@
 
 from tests.pipelines.sources.conftest import fetched, index, jpegs, kinds, samples_of, workspace
 
-__all__ = ['fetched', 'index', 'jpegs', 'kinds', 'samples_of', 'workspace']
+__all__ = ["fetched", "index", "jpegs", "kinds", "samples_of", "workspace"]

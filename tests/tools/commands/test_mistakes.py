@@ -12,7 +12,7 @@ import yaml
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.recipes.built_in import BUILT_IN
+from nextscale.pipelines.recipes.built_in import built_in_recipes
 from nextscale.pipelines.recipes.kinds import KINDS, check_kind
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
@@ -194,7 +194,7 @@ def test_each_suggested_next_command_works(capsys):
 @pytest.mark.parametrize("kind", OTHER_RECIPES)
 def test_a_recipe_without_its_kind_or_for_another_command_gets_working_advice(advice, capsys, kind):
     # Copy a built-in recipe of this kind, but leave out the key `kind`.
-    original = next(path for path in sorted(BUILT_IN.glob("*.yaml")) if check_kind(path) == kind)
+    original = next(path for path in built_in_recipes().values() if check_kind(path) == kind)
     tree = yaml.safe_load(original.read_text())
     path = Path("mine.yaml")
     path.write_text(yaml.safe_dump({key: value for key, value in tree.items() if key != "kind"}))

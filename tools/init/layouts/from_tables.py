@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from statistics import fmean
 from typing import NamedTuple
 
+from nextscale.pipelines.edits.columns import PRESETS
 from nextscale.pipelines.sources.annotations import part_of_path
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import clean_name
@@ -15,7 +16,6 @@ from nextscale.pipelines.sources.formats import tables
 from nextscale.pipelines.sources.formats.file_types import split_name, table_kind
 from nextscale.pipelines.sources.formats.metadata import caption_column
 from nextscale.pipelines.sources.formats.parquet import BASE64
-from nextscale.pipelines.sources.pair_columns import PRESETS
 from nextscale.pipelines.sources.source import Modality, Source, all_modalities
 from nextscale.pipelines.texts.messages import chat_columns
 from nextscale.tools.init.layouts.media_folder import Located, locate_files

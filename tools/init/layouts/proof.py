@@ -22,7 +22,7 @@ from nextscale.pipelines.sources.formats.metadata import SEVERAL, caption_column
 from nextscale.pipelines.sources.join import annotate, list_joins
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.media_files import path_of
-from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
 from nextscale.pipelines.sources.source import Row, Source
