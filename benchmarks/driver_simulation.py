@@ -45,7 +45,8 @@ from nextscale.pipelines.engine.side_tasks import SideTasks
 from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.engine.unit_types import BatchTimes, Unit, to_block
 from nextscale.pipelines.sources.index import index_phase
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 PART_ROWS = 100_000  # as in a folder
 CLIP_PART_ROWS = 2000

@@ -123,7 +123,7 @@ WORKSPACE = "workspace:"
 
 # The location of one image of a pair. For an image inside a table, `column` is its column and
 # `offset` is its row.
-PAIR_FILE = pa.struct(
+IMAGE_LOCATION = pa.struct(
     [("uri", pa.string()), ("offset", pa.int64()), ("length", pa.int64()), ("column", pa.string())]
 )
 
@@ -194,9 +194,11 @@ SAMPLES = make_schema(
         "s",
         "Where a clip ends (exclusive). Null means the end of the video.",
     ),
-    column("files", pa.list_(PAIR_FILE), "", "The images of a pair: the inputs, then the output."),
-    column("group", pa.string(), "", "Pairs with the same group are turns of one conversation."),
-    column("turn", pa.int32(), "", "The position of a pair within its group."),
+    column(
+        "files", pa.list_(IMAGE_LOCATION), "", "The images of an edit: the inputs, then the output."
+    ),
+    column("group", pa.string(), "", "Edits with the same group are turns of one conversation."),
+    column("turn", pa.int32(), "", "The position of an edit within its group."),
     column(
         "media", pa.string(), "", "The modality: image, video, text, web, conversation or pair."
     ),

@@ -20,7 +20,7 @@ from nextscale.infra.config_schema import field_comments
 from nextscale.infra.sql.catalog_file import DESCRIPTIONS
 from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
-from nextscale.pipelines.sources.source import MODALITIES
+from nextscale.pipelines.sources.registry import MODALITIES
 from nextscale.tools.commands.cli import create_commands
 
 FOLDER = Path(__file__).parents[2] / "docs/reference"

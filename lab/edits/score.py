@@ -24,7 +24,7 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.text import read_text
 from nextscale.lab.edits.published import Benchmark, BenchmarkEdit, read_benchmark
 from nextscale.operators.vlm.shown import SHORT_SIDE
-from nextscale.pipelines.sources.source import failure
+from nextscale.pipelines.sources.records import failure
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage, Place
 from nextscale.operators.image.original_image import OriginalImage, with_export_check
 from nextscale.operators.operator import Operator
 
-PAIR_TURN = pa.struct(
+EDIT_TURN = pa.struct(
     [
         ("sample_id", pa.string()),
         ("instruction", pa.string()),
@@ -28,7 +28,7 @@ PAIR_TURN = pa.struct(
 
 @dataclass(frozen=True)
 class PairDocument(Operator):
-    """Write one document for the pairs in ``turns``, a list of `PAIR_TURN`.
+    """Write one document for the pairs in ``turns``, a list of `EDIT_TURN`.
 
     Each turn consists of its input images as conditions, the instruction, and the output image as
     target. Only targets have loss. The output of a turn is repeated as the condition of the next

@@ -98,7 +98,7 @@ class PairProbe(Operator):
         return metadata, first.rgb
 
 
-def pair_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:
+def edit_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:
     """Compare one value of ``pair_thumbnails`` with several others, to confirm copies of an edit.
 
     Returns:

@@ -24,7 +24,7 @@ from nextscale.pipelines.engine.phase_spec import check_reads
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.sources.source import find_modality
+from nextscale.pipelines.sources.source import all_modalities, find_modality
 from nextscale.pipelines.stages.build_documents.images import select_scores
 from nextscale.pipelines.stages.recaption.clips import CLIP_CAPTIONS
 from nextscale.pipelines.stages.recaption.images import (
@@ -108,7 +108,9 @@ def check_scores(recipe: Recipe) -> pa.Schema:
 def _check_blocklist(recipe: Recipe) -> None:
     """Raise ConfigError if the blocklist is empty, misplaced, or unsupported for the modality."""
     if recipe.blocklist:
-        recipe.require_modality("`blocklist`", "image", "pair", "web", "conversation")
+        if recipe.modality.image_names_in is None:
+            supported = [modality.name for modality in all_modalities() if modality.image_names_in]
+            recipe.require_modality("`blocklist`", *supported)
         require_lists(recipe.blocklist)
 
     for group in recipe.scores:

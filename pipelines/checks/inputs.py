@@ -23,7 +23,8 @@ from nextscale.pipelines.sources.first_samples import (
 )
 from nextscale.pipelines.sources.joined_values import ALT_TEXT, JOINED_CAPTION
 from nextscale.pipelines.sources.listing import Listings, list_sources
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.index_sources.downloads import check_downloads
 from nextscale.pipelines.stages.recaption.images import caption_scorers, find_caption_scores
 from nextscale.pipelines.stages.select_frames import frame_operators

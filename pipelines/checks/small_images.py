@@ -12,8 +12,9 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.summary.subset import spread
 
 NUM_IMAGES = 64  # At most this many images of each source are read, from files all over it.

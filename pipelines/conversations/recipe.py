@@ -23,8 +23,9 @@ from nextscale.pipelines.sources.first_samples import (
 )
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.web.recipe import WebRecipe
 
 

@@ -12,7 +12,8 @@ from nextscale.infra.schema import CORRECTED, DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.operators.edits.edit_types import changes_view
-from nextscale.operators.edits.pair_document import PAIR_TURN, PairDocument
+from nextscale.operators.edits.pair_document import EDIT_TURN, PairDocument
+from nextscale.pipelines.edits.layout import edit_columns
 from nextscale.pipelines.edits.recipe import PairRecipe
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -20,7 +21,7 @@ from nextscale.pipelines.engine.row_inputs import FILE_VERSION, text_digests
 from nextscale.pipelines.sources.document_pixels import SCORED, fail_unscored
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import failure
+from nextscale.pipelines.sources.records import failure
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run, score_columns
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
@@ -71,7 +72,7 @@ def document_phase(recipe: PairRecipe, curated: Curated) -> Phase:
 
 @dataclass(frozen=True)
 class ConversationInput:
-    """Kept edits, grouped into one row per document with the list ``turns`` (see `PAIR_TURN`).
+    """Kept edits, grouped into one row per document with the list ``turns`` (see `EDIT_TURN`).
 
     A rejected turn ends a document, because the next turn continues from its output.
     """
@@ -102,7 +103,7 @@ class ConversationInput:
             samples = samples.append_column(f"{SCORED}{name}", values)
         # Sorting makes the turns of each editing session adjacent. A session is defined by the
         # source's group column, or else it is one table row, even if another row is identical.
-        has_groups = bool(self.parts[part].source.pair_columns.group)
+        has_groups = bool(edit_columns(self.parts[part].source).group)
         order = ["group", "turn", "offset"] if has_groups else ["offset", "group", "turn"]
         samples = samples.sort_by([(name, "ascending") for name in ("uri", *order)])
         starts = _find_document_starts(samples, "group" if has_groups else "table_row")
@@ -171,10 +172,10 @@ class ConversationInput:
                 input_images = sample["input_bytes"] or []
                 images = [*input_images, sample["bytes"]]
                 turn = (sample["sample_id"], sample[self.instruction], images, sample["alignment"])
-                turns[row].append(dict(zip(PAIR_TURN.names, turn, strict=True)))
+                turns[row].append(dict(zip(EDIT_TURN.names, turn, strict=True)))
 
         rows = rows.drop_columns(["_samples"])
-        rows = rows.append_column("turns", pa.array(turns, pa.list_(PAIR_TURN)))
+        rows = rows.append_column("turns", pa.array(turns, pa.list_(EDIT_TURN)))
         return rows.append_column("error", pa.array(errors, ERROR_TYPE))
 
 

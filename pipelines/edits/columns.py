@@ -38,7 +38,7 @@ class EditTurn(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class PairColumns:
-    """The column layout of a dataset of image-editing pairs.
+    """The column layout of a dataset of edits.
 
     A column can be an expression such as ``data.0.prompt|text`` (see `sources.fields`), in which:
 
@@ -99,7 +99,7 @@ class PairColumns:
             patterns.append(r"\d+".join(re.escape(literal) for literal in literals))
         return re.compile("|".join(patterns))
 
-    def pairs(self, record: Mapping[str, Any]) -> Iterator[EditTurn]:
+    def edits(self, record: Mapping[str, Any]) -> Iterator[EditTurn]:
         """Yield the edits of a record, until a turn has no new output image.
 
         The first turn is yielded even if it is incomplete, so that the caller can report it.

@@ -1,4 +1,4 @@
-"""Find and read the images of editing pairs, which are files, archive members or Parquet cells."""
+"""Find and read the images of edits, which are files, archive members or Parquet cells."""
 
 import io
 import posixpath
@@ -13,26 +13,28 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.edits.columns import Step
+from nextscale.pipelines.edits.layout import edit_columns
 from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.file_paths import FileFinder, candidate_paths
 from nextscale.pipelines.sources.formats import parquet
 from nextscale.pipelines.sources.media_files import read_files
-from nextscale.pipelines.sources.source import Errors, Source, failure
+from nextscale.pipelines.sources.records import Errors, failure
+from nextscale.pipelines.sources.source import Source
 
 MAX_BORDER_STD = 16  # The grey levels of a plain border vary this much after JPEG compression.
 # A column such as images[1/2] stands for a `Step` in the list that its cell holds.
 _STEP = re.compile(r"(?P<column>.+)\[(?P<turn>\d+)/(?P<num_turns>\d+)\]")
-Place = dict[str, Any]  # The location of an image, with the fields of `schema.PAIR_FILE`.
+Place = dict[str, Any]  # The location of an image, with the fields of `schema.IMAGE_LOCATION`.
 
 
 def locate_images(
     storage: Storage, source: Source, archives: TableRecord | None, rows: Sequence[dict[str, Any]]
 ) -> None:
-    """Resolve the image paths of pairs to files or archive members, in place.
+    """Resolve the image paths of edits to files or archive members, in place.
 
     Args:
         storage: The workspace.
-        source: The source of the pairs.
+        source: The source of the edits.
         archives: The index of the images in the source's archives, if it has any.
         rows: Rows of `samples`, whose column ``files`` is updated.
     """
@@ -54,11 +56,11 @@ def locate_images(
         file.update(member or {"uri": finder.find(table, file["uri"])})
 
 
-def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[bytes] | None]:
-    """Read the encoded images of editing pairs.
+def read_edits(source: Source, rows: pa.Table, errors: Errors) -> list[list[bytes] | None]:
+    """Read the encoded images of edits.
 
     Args:
-        source: The source of the pairs.
+        source: The source of the edits.
         rows: Rows of the table `samples`.
         errors: One entry per row. Rows with an error are skipped, and new errors are stored.
 
@@ -79,32 +81,32 @@ def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[byte
     # This call fills `data` and `image_errors` in place.
     read_files(source, ranges, data, image_errors)
 
-    pairs: list[list[bytes]] = [[] for _ in range(len(rows))]
+    edits: list[list[bytes]] = [[] for _ in range(len(rows))]
     for (i, _), image, image_error in zip(images, data, image_errors, strict=True):
         errors[i] = errors[i] or image_error
         if image is not None:
-            pairs[i].append(image)
+            edits[i].append(image)
 
-    # A pair needs an input, an output and any mask. With `halves`, one image holds both sides.
-    min_images = 3 if source.pair_columns.mask else 2
-    for i, pair in enumerate(pairs):
+    # An edit needs an input, an output and any mask. With `halves`, one image holds both sides.
+    min_images = 3 if edit_columns(source).mask else 2
+    for i, edit in enumerate(edits):
         if errors[i] is not None:
             continue
-        if source.pair_columns.halves:
+        if edit_columns(source).halves:
             try:
-                masks = pair[-1:] if source.pair_columns.mask else []
-                pairs[i] = _split_halves(pair[0]) + masks
+                masks = edit[-1:] if edit_columns(source).mask else []
+                edits[i] = _split_halves(edit[0]) + masks
             except DecodeError as error:
                 errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
-        elif len(pair) < min_images:
+        elif len(edit) < min_images:
             errors[i] = failure("load", "no_pair", f"{rows['key'][i]} lacks an image")
-    return [None if error else pair for error, pair in zip(errors, pairs, strict=True)]
+    return [None if error else edit for error, edit in zip(errors, edits, strict=True)]
 
 
 def _read_table_cells(
     source: Source, rows: pa.Table, errors: Errors
 ) -> list[tuple[int, bytes | Place]]:
-    """Return (row index, image) for all images of the pairs, and set ``errors`` for failed rows.
+    """Return (row index, image) for all images of the edits, and set ``errors`` for failed rows.
 
     An image in a Parquet cell is returned as bytes, and any other image as its location.
     """
@@ -131,11 +133,11 @@ def _read_table_cells(
 
 
 def extract_images(source: Source, places: Sequence[Place], cells: Any) -> list[bytes | Place]:
-    """Return each image of a pair as bytes if it is in a table cell, or else as its location.
+    """Return each image of an edit as bytes if it is in a table cell, or else as its location.
 
     Args:
-        source: The source of the pair. A missing mask is returned as empty bytes.
-        places: The locations of the pair's images.
+        source: The source of the edit. A missing mask is returned as empty bytes.
+        places: The locations of the edit's images.
         cells: The image cells of its Parquet row by column name, or None.
 
     Raises:
@@ -150,7 +152,7 @@ def extract_images(source: Source, places: Sequence[Place], cells: Any) -> list[
         cell = cells[step["column"] if step else place["column"]]
         if step:
             cell = images_of_step(Step(cell, int(step["turn"]), int(step["num_turns"])))
-        if cell is None and place["column"] == source.pair_columns.mask:
+        if cell is None and place["column"] == edit_columns(source).mask:
             cell = b""
         values = cell if isinstance(cell, list) else [cell]
         for value in values:

@@ -1,7 +1,4 @@
-"""The pair modality for image editing: input images, an instruction and the output image.
-
-The package `sources.pairs` indexes and reads them.
-"""
+"""The modality of image edits: input images, an instruction and the output image."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -11,29 +8,36 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import Content, digest, hash_file
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.video.process import VideoProcess
-from nextscale.pipelines.edits.image_cells import read_pairs
-from nextscale.pipelines.edits.keys import identify_pairs
-from nextscale.pipelines.edits.rows import pair_rows
+from nextscale.pipelines.edits import parallel_folders
+from nextscale.pipelines.edits.columns import PRESETS
+from nextscale.pipelines.edits.image_cells import locate_images, read_edits
+from nextscale.pipelines.edits.keys import identify_edits
+from nextscale.pipelines.edits.layout import edit_columns, has_generated_outputs
+from nextscale.pipelines.edits.rows import edit_rows
+from nextscale.pipelines.sources.formats import tables
 from nextscale.pipelines.sources.formats.file_types import IMAGES
 from nextscale.pipelines.sources.formats.parquet_schema import all_columns
-from nextscale.pipelines.sources.source import (
-    TABLE_KINDS,
+from nextscale.pipelines.sources.records import (
     Columns,
     Errors,
+    FileLayout,
     Glimpse,
-    Modality,
     Record,
     Row,
-    Source,
+    failure,
 )
+from nextscale.pipelines.sources.registry import TABLE_KINDS
+from nextscale.pipelines.sources.source import Format, Modality, Source
 
 # The instruction, without differences in case, white space and a final full stop.
 _INSTRUCTION = r"trim(regexp_replace(lower(coalesce(caption, '')), '\s+', ' ', 'g'), ' .')"
 MAX_INPUTS = 3  # A preview shows at most this many input images.
 
 
-class Pairs(Modality):
+class Edits(Modality):
     """Image edits. The split key is the input image of an editing session's first turn.
 
     The loaded column ``bytes`` is the output image, and ``input_bytes`` lists the input images.
@@ -58,6 +62,7 @@ class Pairs(Modality):
     )
     is_image = True
     image_names_in = "files"
+    reads_first_rows = False
     split_key_sql = "input_sha256"
     files_sql = "input_hashes"
 
@@ -72,7 +77,7 @@ class Pairs(Modality):
     def copy_columns(self, source: Source) -> dict[str, str]:
         """Keep all turns of the longest session, because a rejected turn splits its document."""
         # Without a group column, equal rows have the same group but are different sessions.
-        place = "uri" if source.pair_columns.group else "table_row"
+        place = "uri" if edit_columns(source).group else "table_row"
         session = f'OVER (PARTITION BY coalesce("group", sample_id), {place})'
         return {
             "_priority": f"count(DISTINCT coalesce(turn, 0)) {session}",
@@ -80,18 +85,18 @@ class Pairs(Modality):
         }
 
     def columns(self, source: Source) -> tuple[str, ...]:
-        return source.pair_columns.names
+        return edit_columns(source).names
 
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
-        """Read three columns: each pair's output image, its input images, and its mask or None."""
+        """Read three columns: each edit's output image, its input images, and its mask or None."""
         outputs: list[bytes | None] = [None] * len(rows)
         inputs: list[list[bytes] | None] = [None] * len(rows)
         masks: list[bytes | None] = [None] * len(rows)
-        for i, images in enumerate(read_pairs(source, rows, errors)):
+        for i, images in enumerate(read_edits(source, rows, errors)):
             if images is None:
                 continue
             # The order is: inputs, output, and then the mask if the source has a mask column.
-            if source.pair_columns.mask:
+            if edit_columns(source).mask:
                 masks[i] = images.pop() or None
             outputs[i] = images[-1]
             inputs[i] = images[:-1]
@@ -115,7 +120,50 @@ class Pairs(Modality):
 
     def identity(self, source: Source) -> dict[str, Any]:
         """Return the settings that require reindexing the source when they change."""
-        return {name: getattr(source, name) for name in ("name", "kind", "pair_columns", "version")}
+        settings = {name: getattr(source, name) for name in ("name", "kind", "version")}
+        return settings | {"pair_columns": edit_columns(source)}  # Fingerprints contain this key.
+
+    def check_source(self, source: Source) -> None:
+        edit_columns(source)
+
+    def file_layout(self, source: Source) -> FileLayout:
+        preset = PRESETS.get(source.format or "")
+        return (
+            FileLayout(preset.tables, preset.roots, preset.table_list) if preset else FileLayout()
+        )
+
+    def own_format(self, source: Source) -> Format:
+        """Read a folder by the common names of its files, and tars like tables."""
+        return parallel_folders if source.kind == "folder" else tables
+
+    def reads_zips(self, source: Source) -> bool:
+        return source.kind == "folder"
+
+    def reads_links(self, source: Source) -> bool:
+        return has_generated_outputs(source)  # A server receives the inputs to edit.
+
+    def locate_files(
+        self, storage: Storage, source: Source, archives: TableRecord | None, rows: Sequence[Row]
+    ) -> None:
+        locate_images(storage, source, archives, rows)
+
+    def main_file(self, source: Source, row: Row) -> str | None:
+        """Return the path of the output, which only a mask may follow."""
+        if not row["files"]:
+            return None
+        return row["files"][-2 if edit_columns(source).mask else -1]["uri"]
+
+    def empty_caption_error(self, source: Source, row: Row, given: str) -> dict[str, str] | None:
+        if source.reference:
+            return None
+        message = f"{row['key']}: the instruction is only {given!r:.100}"
+        return failure("index", "no_instruction", message)
+
+    def list_image_files(self, source: Source, rows: pa.Table) -> list[list[bytes | None]]:
+        return [
+            [row["bytes"], *(row["input_bytes"] or ()), row["mask_bytes"]]
+            for row in rows.select(self.loaded.names).to_pylist()
+        ]
 
     def sample_key(self, source: Source, value: str, row: Row) -> str:
         """Return a record's key ``value``, with the turn number for all edits after the first."""
@@ -123,11 +171,11 @@ class Pairs(Modality):
         return f"{value}#turn={number}" if number > 1 else value
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:
-        """Derive the key of each pair from the paths or hashes of its images."""
-        identify_pairs(source, rows)
+        """Derive the key of each edit from the paths or hashes of its images."""
+        identify_edits(source, rows)
 
     def image_names(self, source: Source, rows: pa.Table) -> list[str | None]:
-        """Return the paths or URLs of all images of the given pairs."""
+        """Return the paths or URLs of all images of the given edits."""
         names = []
         for files in rows["files"].to_pylist():
             names += [file["uri"] for file in files or ()]
@@ -136,13 +184,13 @@ class Pairs(Modality):
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         """Separate the columns with embedded images from the non-binary columns."""
         columns = all_columns(uri, schema)
-        images = [name for name in columns.media if source.pair_columns.is_content(name)]
+        images = [name for name in columns.media if edit_columns(source).is_content(name)]
         # If the recipe names none of them, the rows' errors must be able to list them.
         return columns._replace(media=images or columns.media)
 
     def index_record(self, source: Source, record: Record) -> Iterator[Row]:
-        return pair_rows(source, record)
+        return edit_rows(source, record)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return a row's image cells unchanged, because `read_pairs` extracts the images."""
+        """Return a row's image cells unchanged, because `read_edits` extracts the images."""
         return values

@@ -17,11 +17,13 @@ import pyarrow as pa
 
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.edits.layout import edit_columns
 from nextscale.pipelines.sources.formats.file_types import IMAGES, split_name
 from nextscale.pipelines.sources.formats.folder import find_sidecars, group_sidecars, read_sidecars
 from nextscale.pipelines.sources.formats.metadata import combine, read_sidecar
-from nextscale.pipelines.sources.formats.tar_records import PairImage
-from nextscale.pipelines.sources.source import File, Row, Source, SourceEntry, failure, sample_row
+from nextscale.pipelines.sources.formats.tar_records import ImageLocation
+from nextscale.pipelines.sources.records import File, Row, SourceEntry, failure
+from nextscale.pipelines.sources.source import Source, sample_row
 
 NUMBERED = re.compile(r"(?P<name>.+)[_-](?P<number>\d{1,4})")
 
@@ -50,7 +52,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
 
     Raises ValueError if a pattern is invalid or matches no image.
     """
-    columns = source.pair_columns
+    columns = edit_columns(source)
     images = _group_images(source, files)
     texts = group_sidecars(source, files)
     *input_patterns, output_pattern = columns.images
@@ -80,7 +82,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
 
 def _group_images(source: Source, files: list[File]) -> dict[str, dict[str, list[File]]]:
     """Return the images by pattern and name. Raises ValueError if a pattern has none."""
-    columns = source.pair_columns
+    columns = edit_columns(source)
     # The longest pattern takes a file, so that `*` leaves out what `*_before` matches.
     patterns = sorted(filter(None, (*columns.images, columns.mask)), key=len, reverse=True)
     images: dict[str, dict[str, list[File]]] = {pattern: {} for pattern in patterns}
@@ -124,7 +126,7 @@ def _attach_numbered(
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[Row]:
     """Yield one row of `samples` for each output. It fails without an input or an instruction."""
-    columns = source.pair_columns
+    columns = edit_columns(source)
     texts = read_sidecars(storage, entries)
     # In a JSON file, the instruction may also have one of the usual names of captions.
     named = replace(source, caption_column=columns.instruction)
@@ -143,7 +145,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[Row]:
         images = [*inputs, output]
         if columns.mask:
             images += masks or [""]
-        row["files"] = [PairImage(uri, offset=0)._asdict() for uri in images]
+        row["files"] = [ImageLocation(uri, offset=0)._asdict() for uri in images]
         if not inputs and not columns.halves:
             patterns = ", ".join(columns.images[:-1])
             row["error"] = failure("index", "no_pair", f"{output} lacks an input in {patterns}")

@@ -1,4 +1,4 @@
-"""Recipes of pairs: input images, an instruction and the output image become a document."""
+"""Recipes of edits: input images, an instruction and the output image become a document."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
@@ -17,6 +17,7 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.pipelines.decisions.decide import Usability
+from nextscale.pipelines.edits.layout import has_generated_outputs
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import (
     Downloads,
@@ -28,20 +29,20 @@ from nextscale.pipelines.recipes.recipe import (
 from nextscale.pipelines.sources.source import Source
 
 
-def pair_pool() -> Pool:
-    """Return worker settings with small batches, because pairs often have large PNG files."""
+def edit_pool() -> Pool:
+    """Return worker settings with small batches, because edits often have large PNG files."""
     return Pool(unit_rows=128, batch_rows=16)
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
-    """Return the score groups of a pair recipe without a `scores` section."""
+    """Return the score groups of an edit recipe without a `scores` section."""
     operators = (PerceptualHash(), PairChanges(), EditTypes())
-    return (ScoreGroup(name="heuristics", operators=operators, pool=pair_pool()),)
+    return (ScoreGroup(name="heuristics", operators=operators, pool=edit_pool()),)
 
 
 @dataclass(frozen=True, kw_only=True)
-class PairDocuments(LevelDocuments):
-    """Documents of pairs. All images are stored at the same resolution."""
+class EditDocuments(LevelDocuments):
+    """Documents of edits. All images are stored at the same resolution."""
 
     # With `edit`, the output is an edited input. With `subject`, it is a new image of the subject
     # that the inputs show.
@@ -53,7 +54,7 @@ class PairDocuments(LevelDocuments):
     instruction: str = ""
     # Unit of the box and point coordinates in the instructions. They are adjusted to the crop.
     coordinates: Unit = "auto"
-    pool: Pool = field(default_factory=pair_pool)
+    pool: Pool = field(default_factory=edit_pool)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,13 +75,13 @@ class PairRecipe(Recipe):
 
     probe: PairProbe = field(default_factory=PairProbe)  # How images are decoded for scoring.
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
-    # How each kept pair becomes a training document.
-    documents: PairDocuments = field(default_factory=PairDocuments)
+    # How each kept edit becomes a training document.
+    documents: EditDocuments = field(default_factory=EditDocuments)
     # Generates the outputs of the sources whose `columns` have `generated: true`.
     generate: GenerateOutputs | None = None
 
     def _check_generate(self) -> None:
-        sources = [source for source in self.sources if source.has_generated_outputs]
+        sources = [source for source in self.sources if has_generated_outputs(source)]
         if self.generate and not sources:
             raise ConfigError(
                 "`generate` has no source: add `generated: true` to the `columns` of a table with "
@@ -107,7 +108,7 @@ class PairRecipe(Recipe):
             )
 
     def media_phase(self, source: Source) -> Downloads | Generate | None:
-        return self.generate if source.has_generated_outputs else self.downloads
+        return self.generate if has_generated_outputs(source) else self.downloads
 
     @property
     def level(self) -> int:
@@ -120,6 +121,7 @@ class PairRecipe(Recipe):
 
     @property
     def aligns_edits(self) -> bool:
+        """Whether documents apply the score ``alignment`` to their images."""
         operators = [operator for group in self.scores for operator in group.operators]
         has_score = any(isinstance(operator, PairChanges) for operator in operators)
         return has_score and self.documents.align and self.documents.task == "edit"
@@ -129,9 +131,9 @@ class PairRecipe(Recipe):
         return ("rate", "condition_rate")
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """Return the group's operators, with the steps that decode a pair for them.
+        """Return the group's operators, with the steps that decode an edit for them.
 
-        An image operator scores only the output image, unless it needs all images of the pair.
+        An image operator scores only the output image, unless it needs all images of the edit.
         """
         operators: list[Operator] = []
         for operator in group.operators:

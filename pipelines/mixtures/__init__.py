@@ -1,0 +1,1 @@
+"""Mixtures, which pack the tokens of several datasets together."""

@@ -34,7 +34,8 @@ from nextscale.pipelines.sources.formats.metadata import (
     split_caption,
     to_json,
 )
-from nextscale.pipelines.sources.source import Row, Source, failure
+from nextscale.pipelines.sources.records import Row, failure
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import allow_missing_captions
 from nextscale.pipelines.stages.recaption.choices import route_styles, usable_variants
 

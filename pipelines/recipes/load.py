@@ -9,7 +9,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.recipe import Recipe, with_level, with_media
 from nextscale.pipelines.recipes.tagged import read_recipe
-from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES, find_modality
+from nextscale.pipelines.sources.registry import DEFAULT_MODALITY, MODALITIES
+from nextscale.pipelines.sources.source import find_modality
 
 
 def recipe_class(media: str) -> type[Recipe]:

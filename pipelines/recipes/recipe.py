@@ -646,11 +646,6 @@ class Recipe:
             )
 
     @property
-    def aligns_edits(self) -> bool:
-        """Whether documents apply the score ``alignment`` to their images."""
-        return False
-
-    @property
     def noise_rates(self) -> tuple[str, ...]:
         """The fields of ``tokenize.operator`` that add noise to this recipe's documents."""
         return ("rate",)

@@ -11,7 +11,7 @@ from typing import Any
 from nextscale.infra.config_schema import schema_of
 from nextscale.pipelines.recipes.kinds import KINDS
 from nextscale.pipelines.recipes.load import recipe_class
-from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES
+from nextscale.pipelines.sources.registry import DEFAULT_MODALITY, MODALITIES
 
 # The class for each kind of recipe, except datasets.
 OTHER_RECIPES: dict[str, type] = {

@@ -23,17 +23,11 @@ from nextscale.pipelines.sources.formats.metadata import caption_column, split_c
 from nextscale.pipelines.sources.formats.tables import find_file, read_table, table_reader
 from nextscale.pipelines.sources.keys import parse_key
 from nextscale.pipelines.sources.media_files import MISSING
+from nextscale.pipelines.sources.records import File, Record, Row, SourceEntry
+from nextscale.pipelines.sources.registry import TABLE_KINDS
 from nextscale.pipelines.sources.selection import select_files, warn_once
-from nextscale.pipelines.sources.source import (
-    SHARD,
-    TABLE_KINDS,
-    Annotations,
-    File,
-    Record,
-    Row,
-    Source,
-    SourceEntry,
-)
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import SHARD, Annotations
 
 CHECKED_ROWS = 1_000
 BATCH_ROWS = 16_384
@@ -236,10 +230,9 @@ def sample_key(source: Source, settings: Annotations, sample: Row) -> str | None
         return _table_key(source, settings, value)
 
     by = settings.by
-    path = sample["uri"]
-    if sample["files"]:  # The mask of an edit follows its output.
-        path = sample["files"][-2 if source.pair_columns.mask else -1]["uri"]
-    elif source.kind == "webdataset":
+    main_file = source.modality.main_file(source, sample)
+    path = sample["uri"] if main_file is None else main_file
+    if main_file is None and source.kind == "webdataset":
         path = sample["key"]
         by = "name" if by == "stem" else by  # This path has no extension.
     return normalize_name(source, part_of_path(path, by))

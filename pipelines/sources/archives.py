@@ -35,7 +35,8 @@ from nextscale.pipelines.sources.formats.file_types import (
 )
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
 from nextscale.pipelines.sources.media_files import PIECE, explain_missing
-from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
+from nextscale.pipelines.sources.records import File, SourceEntry, failure
+from nextscale.pipelines.sources.source import Source, sample_row
 
 
 def is_archive(uri: str) -> bool:

@@ -24,6 +24,7 @@ from nextscale.operators.operator import Operator, apply
 from nextscale.operators.references import References
 from nextscale.operators.web.reference_texts import split_words
 from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.sources.records import File
 from nextscale.pipelines.sources.references import (
     IMAGE_FILES,
     TEXT_FILES,
@@ -32,7 +33,6 @@ from nextscale.pipelines.sources.references import (
     read_images,
     read_texts,
 )
-from nextscale.pipelines.sources.source import File
 
 _BATCH_ROWS = 32
 

@@ -14,7 +14,6 @@ from nextscale.infra.tables import forgotten
 from nextscale.operators.image.borders import find_bars
 from nextscale.operators.image.perceptual_hash import perceptual_hash
 from nextscale.operators.same_image import show_same_image
-from nextscale.pipelines.sources.image_files import list_image_files
 from nextscale.pipelines.sources.source import Source
 
 VERSION = 1  # Increase it when `Modality.hash_contents` changes, so that samples are read again.
@@ -33,7 +32,8 @@ def identify_contents(storage: Storage, source: Source, rows: pa.Table) -> pa.Ta
     rows = rows.append_column(CONTENT_HASHES.name, pa.array(contents, CONTENT_HASHES.type))
     is_forgotten = forgotten.are_listed(storage, contents)
     hashes = forgotten.list_image_hashes(storage) if source.modality.image_names_in else ()
-    for row, files in enumerate(list_image_files(source, rows) if len(hashes) else ()):
+    files_by_row = source.modality.list_image_files(source, rows) if len(hashes) else []
+    for row, files in enumerate(files_by_row):
         is_forgotten[row] |= any(is_removed_image(storage, file, hashes) for file in files if file)
     if not any(is_forgotten):
         return rows

@@ -34,7 +34,8 @@ from nextscale.pipelines.sources.dropped_orientation import (
     restore_orientation,
 )
 from nextscale.pipelines.sources.media_files import path_of, read_ranges
-from nextscale.pipelines.sources.source import Errors, Row, Source, failure
+from nextscale.pipelines.sources.records import Errors, Row, failure
+from nextscale.pipelines.sources.source import Source
 
 ROOTS = "path"
 """The key in the metadata of documents with the root of each source that they may refer to.

@@ -4,10 +4,8 @@ import math
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.sources.source import (
-    Source,
-    SourceEntry,
-)
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 # Small files are grouped into parts of at least this size, because each part has a fixed cost.
 MIN_PART_BYTES = {"webdataset": 256 << 20, "parquet": 16 << 20, "jsonl": 16 << 20}

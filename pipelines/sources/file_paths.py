@@ -53,7 +53,7 @@ def candidate_paths(source: Source, table_folder: str, name: str) -> list[str]:
     if source.image_folder:
         folders = [source.image_folder.removeprefix(f"{source.storage.root}/")]
     else:
-        roots = source.preset.roots if source.preset else ()
+        roots = source.file_layout.roots
         folders = [*filter(None, (table_folder, *roots)), ""]
     return [_join(folder, name) for folder in folders]
 

@@ -18,9 +18,10 @@ from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_spec, latest_index
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.samples import BARE_SAMPLES, files_table, index_files
 from nextscale.pipelines.sources.selection import warn_once
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 CHECKED_SAMPLES = 1_000
 READ_SAMPLES = 8  # Samples are read in batches of this size until one is readable.
@@ -180,10 +181,10 @@ def _check_root(
 def _find_errors(source: Source, samples: list[dict[str, Any]]) -> Iterator[dict[str, str] | None]:
     """Lazily yield each sample's error, or None if it has none.
 
-    Samples in tables are read to find out. For folders, tars, pairs and URLs, only the errors from
+    Samples in tables are read to find out. For folders, tars, edits and URLs, only the errors from
     indexing are reported.
     """
-    is_listed = source.lists_media or source.has_pairs
+    is_listed = source.lists_media or not source.modality.reads_first_rows
     has_content = bool(source.modality.columns(source))
     should_read = (
         has_content and not is_listed and not any(is_url(sample["uri"]) for sample in samples)

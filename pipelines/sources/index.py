@@ -24,7 +24,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
-from nextscale.pipelines.edits.image_cells import locate_images
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
@@ -39,6 +38,7 @@ from nextscale.pipelines.sources.file_groups import (
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.media_files import video_hashes, video_versions
 from nextscale.pipelines.sources.occurrences import assign_ids
+from nextscale.pipelines.sources.records import Row, SourceEntry, listing_paths
 from nextscale.pipelines.sources.samples import (
     BARE_SAMPLES,
     LISTING,
@@ -47,13 +47,7 @@ from nextscale.pipelines.sources.samples import (
     listing_table,
     with_versions,
 )
-from nextscale.pipelines.sources.source import (
-    Row,
-    Source,
-    SourceEntry,
-    listing_paths,
-    sample_row,
-)
+from nextscale.pipelines.sources.source import Source, sample_row
 
 logger = logging.getLogger(__name__)
 FOLDER_UNIT_FILES = 4096  # This many files of a folder are indexed together.
@@ -132,10 +126,9 @@ class IndexInput:
                     yield sample, number
 
     def identify(self, storage: Storage, rows: list[Row]) -> None:
-        """Fill in content-based keys and the locations of pair images. This may read media."""
+        """Fill in content-based keys and the locations of files. This may read media."""
         self.source.modality.identify(self.source, rows)
-        if self.source.has_pairs:
-            locate_images(storage, self.source, self.archives, rows)
+        self.source.modality.locate_files(storage, self.source, self.archives, rows)
 
 
 @dataclass(frozen=True)

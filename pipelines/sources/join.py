@@ -28,8 +28,10 @@ from nextscale.pipelines.sources.annotations import (
     sample_key,
 )
 from nextscale.pipelines.sources.joined_values import add_matches, can_be_joined
+from nextscale.pipelines.sources.records import Row, SourceEntry
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
-from nextscale.pipelines.sources.source import SHARD, Annotations, Row, Source, SourceEntry
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import SHARD, Annotations
 
 GROUP_BYTES = 64 << 20
 _MISTAKES = -1  # The group of the rows whose `problem` stops the run.

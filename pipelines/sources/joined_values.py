@@ -20,8 +20,10 @@ from nextscale.pipelines.sources.formats.metadata import (
     texts_of,
     without_use,
 )
+from nextscale.pipelines.sources.records import Row, failure
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
-from nextscale.pipelines.sources.source import Annotations, Row, Source, failure
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import Annotations
 
 ALT_TEXT = "alt_text"  # The metadata field for a sample's own caption, if a named one replaces it.
 JOINED_CAPTION = "joined_caption"  # The metadata field for a table's caption that is not used.

@@ -18,7 +18,8 @@ import posixpath
 from typing import Any
 
 from nextscale.infra.schema import PATH_HASH_PREFIX, digest, hash_file, sample_id
-from nextscale.pipelines.sources.source import Row, Source, failure
+from nextscale.pipelines.sources.records import Row, failure
+from nextscale.pipelines.sources.source import Source
 
 HASH_KEY_CHARS = 32
 MAX_KEY_CHARS = 2048  # Longer names, such as data URIs, are replaced by their hash.

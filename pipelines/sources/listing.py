@@ -14,13 +14,10 @@ from nextscale.pipelines.sources.formats.file_types import (
     find_fix,
     find_tables,
 )
+from nextscale.pipelines.sources.records import File, SourceEntry
+from nextscale.pipelines.sources.registry import TABLE_KINDS
 from nextscale.pipelines.sources.selection import select_files, warn_once
-from nextscale.pipelines.sources.source import (
-    TABLE_KINDS,
-    File,
-    Source,
-    SourceEntry,
-)
+from nextscale.pipelines.sources.source import Source
 
 
 class Listing(list[SourceEntry]):
@@ -83,7 +80,7 @@ def _warn_about_ignored_files(
     source: Source, files: list[File], entries: list[SourceEntry]
 ) -> None:
     """Warn about the ``files`` that no entry uses, with advice if they hold most of the bytes."""
-    used_uris = {source.preset.table_list} if source.preset else set()
+    used_uris = {source.file_layout.table_list}
     for entry in entries:
         used_uris.add(entry.uri)
         used_uris.update(entry.sidecars or ())

@@ -22,7 +22,8 @@ from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.limits import MAX_FILE_BYTES
 from nextscale.pipelines.sources.paths import real_path
-from nextscale.pipelines.sources.source import Errors, Source, failure
+from nextscale.pipelines.sources.records import Errors, failure
+from nextscale.pipelines.sources.source import Source
 
 # These errors concern a single file and fail its rows. All other storage errors stop the run.
 MISSING = (*FILE_ERRORS, ArchiveError)

@@ -1,4 +1,4 @@
-"""Read the images that web documents and conversations refer to.
+"""Read the images that a document, or a row of a benchmark, refers to by name.
 
 A document refers to an image by a *name*. This is a file path, the path of an archive member after
 unpacking, a URL that was downloaded, a data URI, or ``video#t=12.5`` for a video frame. An image's
@@ -8,8 +8,7 @@ unpacking, a URL that was downloaded, a data URI, or ``video#t=12.5`` for a vide
 import os
 import posixpath
 import re
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -21,13 +20,13 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.video.decode import read_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
-from nextscale.operators.text.text_probe import TextError
-from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE, parse, wanted_images
+from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.file_paths import candidate_paths
 from nextscale.pipelines.sources.formats.parquet import image_of
 from nextscale.pipelines.sources.media_files import find_video, outside_error, path_of, read_files
-from nextscale.pipelines.sources.source import Errors, Source, failure
+from nextscale.pipelines.sources.records import Errors, failure
+from nextscale.pipelines.sources.source import Source
 
 FRAME_LIMIT_S = 60.0  # The time limit for decoding one video frame.
 
@@ -69,20 +68,9 @@ def image_places(source: Source) -> str:
     return paths + (archives.version if archives else "")
 
 
-def wanted_names(data: bytes | None, max_images: int) -> list[tuple[int, str]]:
-    """Return (position, name) for the first ``max_images`` images of a JSON-encoded document.
-
-    Each name appears once. A malformed document gives no images, and an operator rejects it later.
-    """
-    try:
-        return wanted_images(parse(data), max_images)
-    except TextError:
-        return []
-
-
-def list_image_paths(source: Source, table: str, data: bytes | None) -> Iterator[str]:
-    """Yield the paths at which the images of a table's JSON-encoded document may be files."""
-    for _, text in wanted_names(data, sys.maxsize):
+def list_image_paths(source: Source, table: str, names: Iterable[str]) -> Iterator[str]:
+    """Yield the paths at which the images that a table names may be files."""
+    for text in names:
         if text.startswith(("data:", "http://", "https://")) or len(text) > _LONG_NAME_CHARS:
             continue
         frame = _FRAME.fullmatch(text)
@@ -93,7 +81,7 @@ def list_image_paths(source: Source, table: str, data: bytes | None) -> Iterator
 def read_page_images(
     source: Source, rows: pa.Table, wanted: Sequence[Sequence[tuple[int, str]]]
 ) -> pa.Array:
-    """Read the images of web documents or conversations. Each distinct image is fetched once.
+    """Read the images that documents name. Each distinct image is fetched once.
 
     Args:
         source: The source that contains the documents.

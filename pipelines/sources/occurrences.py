@@ -36,7 +36,7 @@ from nextscale.pipelines.engine.row_inputs import (
     write_row_inputs,
 )
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.sources.source import Row, failure
+from nextscale.pipelines.sources.records import Row, failure
 
 # The queries read three views: `written` has the parts that this update wrote, `replaced` has the
 # parts that only the previous version uses, and `unchanged` has the parts of both versions.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import PATH_HASH_PREFIX, WORKSPACE, digest
+from nextscale.infra.schema import WORKSPACE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import FACTS
 from nextscale.infra.tables.records import TableRecord
@@ -21,15 +21,12 @@ from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.media_files import outside_error, path_of
-from nextscale.pipelines.sources.named_images import list_image_paths
-from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import OTHER_FOLDER, split_of_sample, split_of_table
 from nextscale.pipelines.sources.source import Source
 
 MAX_FOLDERS = 64  # If there are more, the folders above them are listed with their subfolders.
 SPLIT_COLUMNS = ["metadata", "key", "uri", "table_row"]
 NAMING_COLUMNS = ["uri", "table_row", "files"]
-_BATCH_PAGES = 4_096
 Folder = tuple[str, bool]  # A path as the rows write it, and whether its subfolders count.
 
 
@@ -140,7 +137,7 @@ def list_named_files(storage: Storage, source: Source, part: str) -> Iterator[tu
     if source.lists_media:
         return
     if modality.image_names_in == "bytes":
-        yield from _list_files_of_pages(source, storage.read_table(part))
+        yield from modality.list_files_in_content(source, storage.read_table(part))
     elif modality.is_streamed or modality.image_names_in:
         yield from _list_files_of_rows(storage.read_table(part, NAMING_COLUMNS))
 
@@ -153,18 +150,6 @@ def _list_files_of_rows(rows: pa.Table) -> Iterator[tuple[int, str]]:
             if name and name != table and not name.startswith(WORKSPACE):
                 archive, is_member, _ = name.partition(".zip/")
                 yield number, f"{archive}.zip" if is_member else name
-
-
-def _list_files_of_pages(source: Source, rows: pa.Table) -> Iterator[tuple[int, str]]:
-    # The index has hashed the content of the pages that name no files, so they are not read.
-    names_files = pc.starts_with(rows["content_hash"], PATH_HASH_PREFIX).fill_null(True)
-    numbers = pc.indices_nonzero(pc.and_(names_files, rows["error"].is_null()).combine_chunks())
-    for start in range(0, len(numbers), _BATCH_PAGES):
-        batch = numbers[start : start + _BATCH_PAGES]
-        pages = read_media(source, rows.take(batch)).select(["uri", "bytes"]).to_pylist()
-        for number, page in zip(batch.to_pylist(), pages, strict=True):
-            for path in list_image_paths(source, page["uri"], page["bytes"]):
-                yield number, path
 
 
 def _is_readable(source: Source, uri: str) -> bool:

@@ -7,7 +7,8 @@ from nextscale.infra.schema import ERROR_TYPE, WORKSPACE
 from nextscale.pipelines.sources.formats import csv, jsonl, parquet
 from nextscale.pipelines.sources.formats.tar_members import read_sparse
 from nextscale.pipelines.sources.media_files import read_files
-from nextscale.pipelines.sources.source import Errors, Source
+from nextscale.pipelines.sources.records import Errors
+from nextscale.pipelines.sources.source import Source
 
 
 def read_media(source: Source, rows: pa.Table) -> pa.Table:

@@ -38,8 +38,10 @@ from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import outside_error
 from nextscale.pipelines.sources.modalities.images import Images
 from nextscale.pipelines.sources.named_images import read_page_images
+from nextscale.pipelines.sources.records import File
 from nextscale.pipelines.sources.selection import select_files
-from nextscale.pipelines.sources.source import File, Source, TableOptions
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import TableOptions
 
 _TABLES = frozenset(suffix for suffixes in TABLES.values() for suffix in suffixes)
 TEXT_FILES = _TABLES | {"txt"}

@@ -15,11 +15,8 @@ from nextscale.pipelines.sources.formats.file_types import (
 from nextscale.pipelines.sources.formats.metadata import clean_sample
 from nextscale.pipelines.sources.keys import identify_by_column
 from nextscale.pipelines.sources.media_files import zip_problem
-from nextscale.pipelines.sources.source import (
-    Source,
-    SourceEntry,
-    sample_row,
-)
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source, sample_row
 
 LISTING = pa.schema(
     [

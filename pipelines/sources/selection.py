@@ -13,7 +13,8 @@ from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.formats.file_types import is_hidden, is_table, table_suffix
 from nextscale.pipelines.sources.formats.table_formats import current_files
 from nextscale.pipelines.sources.paths import Place, matcher, names_in_range
-from nextscale.pipelines.sources.source import File, Source
+from nextscale.pipelines.sources.records import File
+from nextscale.pipelines.sources.source import Source
 
 logger = logging.getLogger(__name__)
 # A run lists its sources several times, but each warning should appear only once.

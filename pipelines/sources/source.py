@@ -3,7 +3,7 @@
 A source is a folder, bucket or table with raw data. Two independent choices describe it:
 
 - Its ``kind`` selects a container in `sources.formats`, which finds files or a table's `Record`s.
-- Its ``media`` selects a `Modality` in `sources.modalities`, which maps the fields of a record to
+- Its ``media`` selects a `Modality` (see `features`), which maps the fields of a record to
   rows of the table `samples`, and later reads the content of these rows.
 """
 
@@ -15,155 +15,42 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
-from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, Protocol
 
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.recipe_paths import FilePath
-from nextscale.infra.schema import Content, digest, sample_id
-from nextscale.infra.store.part_files import SUFFIX
+from nextscale.infra.schema import Content, sample_id
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.text import AUTO, check_encoding
+from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.text import check_encoding
 from nextscale.infra.video.process import VideoProcess
-from nextscale.pipelines.edits.columns import PRESETS, PairColumns, Preset
 from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.limits import MAX_FILE_BYTES
 from nextscale.pipelines.sources.paths import Place, real_path, split_paths
+from nextscale.pipelines.sources.records import (
+    Columns,
+    Errors,
+    File,
+    FileLayout,
+    Glimpse,
+    Record,
+    Row,
+    SourceEntry,
+)
+from nextscale.pipelines.sources.registry import (
+    DEFAULT_MODALITY,
+    KINDS,
+    MODALITIES,
+    ColumnLayout,
+)
+from nextscale.pipelines.sources.table_options import Annotations, TableOptions
 
-# The `Modality` class for each value of the recipe key `media`. It is imported on first use.
-MODALITIES = {
-    "image": "nextscale.pipelines.sources.modalities.images:Images",
-    "video": "nextscale.pipelines.sources.modalities.videos:Videos",
-    "text": "nextscale.pipelines.texts.modality:Texts",
-    "web": "nextscale.pipelines.web.modality:WebDocuments",
-    "conversation": "nextscale.pipelines.conversations.modality:Conversations",
-    "pair": "nextscale.pipelines.edits.modality:Pairs",
-}
-DEFAULT_MODALITY = "image"
-# The built-in kinds of sources, each with its default modality.
-KINDS = {
-    "folder": "image",
-    "webdataset": "image",
-    "parquet": "image",
-    "jsonl": "text",
-    "csv": "video",
-    "list": "image",
-    "pairs": "pair",
-}
-TABLE_KINDS = ("parquet", "jsonl", "csv", "list")
-STARTERS = Path(__file__).parents[1] / "recipes" / "starters"  # Those of images and videos.
-SHARD = "{shard}"  # In the path of `Annotations`, this stands for each tar or table of the source.
-
-Row = dict[str, Any]  # One row of the table `samples`.
-Errors = list[dict[str, str] | None]  # For each row, its error (see `failure`) or None.
 _HUGGING_FACE_SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
-
-
-class SourceEntry(NamedTuple):
-    """A file that contains samples, or a piece of a large table that is indexed on its own."""
-
-    uri: str  # The file's path, relative to the source's folder.
-    sidecars: tuple[str, ...] | None  # Files with captions and metadata, in order of preference.
-    size_bytes: int  # The size of the whole file.
-    version: str  # A string that changes whenever the file or one of its sidecars changes.
-    start: int = 0  # The byte offset at which the piece starts.
-    is_large: bool = False  # A large entry gets its own part of the table `samples`.
-
-
-class File(NamedTuple):
-    """A file as the storage lists it."""
-
-    uri: str
-    size_bytes: int
-    version: str
-
-
-class Columns(NamedTuple):
-    """The column names of an input table, grouped by their purpose."""
-
-    media: list[str]  # The columns that hold a sample's content, or the path of its file.
-    caption: str | None
-    metadata: list[str]  # The remaining columns, except for binary files and embeddings.
-    has_uris: bool = False  # Whether the image column holds strings: paths, URLs or base64.
-
-
-# Sorts the columns of a table, given its path and schema. It raises WrongSchemaError.
-ColumnFinder = Callable[[str, pa.Schema], Columns]
-
-
-class Record(NamedTuple):
-    """One row of a table, in the same form for all containers."""
-
-    table: str  # The table's path, relative to the source.
-    # The row number, the byte offset of JSON, or a name for a tar's members or a damaged file.
-    position: int | str
-    values: Mapping[str, Any] = {}  # The cells by column name. Large content is left out.
-    length: int | None = None  # The size of a JSON record in bytes.
-    columns: Columns | None = None  # JSON and tars have no schema, and therefore no columns.
-    folder: str = ""  # The folder that the dataset states for the files of this table.
-    error: dict[str, str] | None = None  # The reason why the row or its table is unreadable.
-
-
-class Glimpse(NamedTuple):
-    """A preview of a sample. Reports show the start of its texts, and its images side by side."""
-
-    texts: Sequence[str] = ()
-    images: Sequence[Pixels] = ()
-
-
-@dataclass(frozen=True, kw_only=True)
-class TableOptions:
-    """How to find the rows and columns of a table that does not describe itself."""
-
-    # The code page of the caption files and tables without a byte order mark, such as cp1252,
-    # cp1251, gbk or cp932. With `auto`, they are UTF-8.
-    encoding: str = AUTO
-    # For a JSON file that is one object, its member that holds the rows, or "." if each member is
-    # a row. The name of such a row is in the column `key`, and a text or list is in `value`.
-    records: str = ""
-    # The names of the columns of a list or CSV file that has no header.
-    column_names: tuple[str, ...] = ()
-    # What separates the `column_names`, without any quoting. The last column gets the rest of the
-    # line. By default, a list is split at white space, and the delimiter of CSV is detected.
-    delimiter: str = ""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Annotations(TableOptions):
-    """Further tables whose rows add captions and metadata to the samples of a source."""
-
-    # A table, or a folder or pattern of tables, relative to the source's `path`. The extension
-    # selects the container, and a .npy file is a list of ids. If each tar or table of the source
-    # has its own file, {shard} is its path without the extension, as in ../scores/{shard}.csv.
-    path: str
-    # What `column` must equal: the `path` of the sample's file in the source, such as a/1.jpg or
-    # 0.tar/a/1.jpg; its path as a `member` of its tar or ZIP archive; its `name`, 1.jpg; its
-    # `stem`, 1; the sample's `key`; or its `id`. With `line`, a row belongs to the sample in the
-    # same line of a list or table. The file of an edit is its output.
-    by: Literal["path", "member", "name", "stem", "key", "id", "line"] = "path"
-    # The table's column with that value.
-    column: str = "file_name"
-    # For `by: id`, the field of the sample's own metadata that has the id.
-    id_column: str = "id"
-    # The table's column with the caption or instruction. It replaces a sample's own caption, which
-    # becomes the metadata field `alt_text`. By default, the usual names are tried, and only samples
-    # without a caption get the table's.
-    caption_column: str = ""
-    # Whether several rows for one sample are its captions. Otherwise, they stop the run.
-    several_captions: bool = False
-    # Whether to reject the samples that have no row, before any of their media is read.
-    subset: bool = False
-
-    def covers(self, uri: str) -> bool:
-        """Return whether ``path`` names a file of the source."""
-        pattern = self.path.replace(SHARD, "*")
-        return fnmatchcase(uri, pattern) or uri.startswith(f"{self.path.rstrip('/')}/")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,7 +64,7 @@ class Source(TableOptions):
     - A table of videos names one file in each row, and optionally a time span within it.
     - A web document consists of two lists of equal length. Each position holds either a text or
       the name of an image.
-    - A conversation is a chat with images (see `formats.messages`).
+    - A conversation is a chat with images (see `texts.messages`).
     """
 
     # Increase this number when the built-in readers produce different samples.
@@ -264,10 +151,10 @@ class Source(TableOptions):
     # the target must be in an allowed folder.
     allowed_folders: tuple[FilePath, ...] = ()
     # For edits, the name of a published dataset whose column layout is built in, such as
-    # magicbrush. `pair_columns.PRESETS` lists the names.
+    # magicbrush. `edits.columns.PRESETS` lists the names.
     format: str | None = None
     # For edits, the column layout of a dataset that has no built-in `format`.
-    columns: PairColumns | None = None
+    columns: ColumnLayout = None
     # Set automatically to the recipe's workspace, which stores downloaded images. If the workspace
     # lies inside `path`, its files are not listed as samples.
     workspace: str = ""
@@ -335,50 +222,21 @@ class Source(TableOptions):
                 f"caption_files is {self.caption_files!r}: use it with `kind: folder`, and with "
                 "a star, as in captions/*"
             )
-        if self.has_pairs:
-            _ = self.pair_columns  # The property validates `format` and `columns`.
-        elif self.format or self.columns:
-            raise ConfigError(
-                f"source `{self.name}`: `format` and `columns` are for media `pair`: remove them"
-            )
+        self.modality.check_source(self)
 
     @cached_property
     def modality(self) -> "Modality":
         return find_modality(str(self.media))
 
     @property
-    def has_pairs(self) -> bool:
-        """Whether the samples are edits, which ``format`` or ``columns`` describe."""
-        return "pairs" in self.modality.kinds
-
-    @property
-    def preset(self) -> Preset | None:
-        """The layout of the published dataset that ``format`` names, if any."""
-        return PRESETS.get(self.format or "")
+    def file_layout(self) -> FileLayout:
+        return self.modality.file_layout(self)
 
     @property
     def table_patterns(self) -> tuple[str, ...]:
         """The patterns of ``tables``, or of the published dataset. They may be empty."""
-        tables = self.tables or (self.preset and self.preset.tables) or ()
+        tables = self.tables or self.file_layout.tables or ()
         return (tables,) if isinstance(tables, str) else tables
-
-    @property
-    def pair_columns(self) -> PairColumns:
-        """The column layout of a source of pairs, from either ``columns`` or ``format``.
-
-        Raises:
-            ConfigError: If both or neither of them are set, or if ``format`` is unknown.
-        """
-        if self.columns is not None and self.format is None:
-            return self.columns
-        if self.format is None or self.columns is not None:
-            raise ConfigError(
-                f"source `{self.name}`: set either `format` to one of {', '.join(PRESETS)}, or "
-                "`columns` to {images: [INPUT, OUTPUT], instruction: TEXT}"
-            )
-        if self.format not in PRESETS:
-            raise ConfigError(f"format is {self.format!r}: choose one of {', '.join(PRESETS)}")
-        return PRESETS[self.format]
 
     @property
     def is_remote(self) -> bool:
@@ -408,11 +266,6 @@ class Source(TableOptions):
         return self.split == "train" and not self.reference
 
     @property
-    def has_generated_outputs(self) -> bool:
-        """Whether the source has only the inputs and the instructions of edits."""
-        return self.columns is not None and self.columns.generated
-
-    @property
     def may_repeat_keys(self) -> bool:
         """Whether several rows can have the same key. Paths in folders and tars are unique."""
         return not self.lists_media or bool(self.key_column)
@@ -438,9 +291,8 @@ class Source(TableOptions):
         Tables are untrusted input, so they must not be able to read arbitrary files.
         """
         names = [place.folder for place in self.places]  # One for each entry of `path`.
-        if self.preset:
-            # Also allow the pairs' image folders, except for links, which could lead anywhere.
-            names += [root for root in self.preset.roots if not self._is_link(root)]
+        # Also allow a published dataset's image folders, except links, which could lead anywhere.
+        names += [root for root in self.file_layout.roots if not self._is_link(root)]
         if self.image_folder:
             names.append(self.image_folder)
 
@@ -467,9 +319,7 @@ class Source(TableOptions):
     @property
     def reads_zips(self) -> bool:
         """Whether the members of ZIP archives are listed as if they were ordinary files."""
-        if self.has_pairs:
-            return self.kind == "folder"
-        return self.kind != "webdataset" and not self.modality.is_streamed
+        return self.modality.reads_zips(self)
 
     @property
     def text_columns(self) -> tuple[str, ...]:
@@ -490,11 +340,21 @@ class Source(TableOptions):
         return self.part_files or self.modality.files_per_part
 
 
+class Format(Protocol):
+    """The functions that the module of each built-in file format defines."""
+
+    def list_entries(self, source: Source, files: list[File], /) -> list[SourceEntry]:
+        """Select the files that contain samples. Raises ValueError if they cannot be read."""
+
+    def index(self, source: Source, storage: Storage, entries: pa.Table, /) -> Iterable[Row]:
+        """Yield the rows of `samples` for the files in ``entries``, a table like `LISTING`."""
+
+
 class Modality(ABC):
     """Everything that differs between images, videos, texts and the other kinds of data.
 
-    Code outside `sources.modalities` uses the attributes and methods of this object, and never
-    compares its name. CONTRIBUTING.md describes how to add a modality.
+    Other code uses the attributes and methods of this object, and never compares its name.
+    CONTRIBUTING.md describes how to add a modality.
     """
 
     name: str  # The value of `media` in recipes and in the table `samples`.
@@ -530,6 +390,7 @@ class Modality(ABC):
     is_image = False  # Whether the loaded column `bytes` holds an encoded image.
     # The column that contains the paths or URLs of a sample's images, if it has any.
     image_names_in: Literal["uri", "files", "bytes"] | None = None
+    reads_first_rows = True  # Whether the check before a run reads the content of a table's rows.
 
     # An SQL expression over samples and scores that gives the split key. Samples with the same
     # split key are held out together, and the turns of a session get the key of the first.
@@ -623,6 +484,50 @@ class Modality(ABC):
         """
         return value
 
+    def check_source(self, source: Source) -> None:
+        """Raise ConfigError if a source's ``format`` or ``columns`` does not suit the modality."""
+        if source.format or source.columns:
+            raise ConfigError(
+                f"source `{source.name}`: `format` and `columns` are for media `pair`: remove them"
+            )
+
+    def file_layout(self, source: Source) -> FileLayout:
+        """Return where the files are, if the source names a published dataset."""
+        return FileLayout()
+
+    def own_format(self, source: Source) -> Format | None:
+        """Return the module that reads a source, unless it is the usual one of its ``kind``."""
+        return None
+
+    def reads_zips(self, source: Source) -> bool:
+        """Return whether the members of ZIP archives are listed as if they were ordinary files."""
+        return source.kind != "webdataset" and not self.is_streamed
+
+    def reads_links(self, source: Source) -> bool:
+        """Return whether downloading or generating a sample's images needs its content."""
+        return False
+
+    def locate_files(  # noqa: B027
+        self, storage: Storage, source: Source, archives: TableRecord | None, rows: Sequence[Row]
+    ) -> None:
+        """Resolve the column ``files`` in place, also to members of the indexed ``archives``."""
+
+    def main_file(self, source: Source, row: Row) -> str | None:
+        """Return the path that annotations refer to, if a sample consists of several files."""
+        return None
+
+    def empty_caption_error(self, source: Source, row: Row, given: str) -> dict[str, str] | None:
+        """Return the error of a sample if cleaning has left nothing of its ``given`` caption."""
+        return None
+
+    def list_image_files(self, source: Source, rows: pa.Table) -> list[list[bytes | None]]:
+        """Return the encoded images of each loaded sample, with None for an unreadable one."""
+        return [[data] for data in rows["bytes"].to_pylist()]
+
+    def list_files_in_content(self, source: Source, rows: pa.Table) -> Iterator[tuple[int, str]]:
+        """Yield a row's number and a path for each file that its content names."""
+        return iter(())
+
     def names_files(self, content: bytes) -> bool:
         """Return whether the `content` of a table row refers to other files by their paths."""
         return False
@@ -696,42 +601,6 @@ def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
         "media": source.media,
         **values,
     }
-
-
-def failed_record(table: str, position: int | str, type_: str, message: str) -> Record:
-    """Create the record for an unreadable row, or for a whole table. See `Record` and `failure`."""
-    return Record(table, position, error=failure("index", type_, f"{table}: {message}"))
-
-
-def listing_paths(table: str, parts: list[list[SourceEntry]]) -> list[str]:
-    """Return, for each part of a table, the workspace path that stores its list of input files."""
-    paths = []
-    for number, entries in enumerate(parts):
-        files = ((entry.uri, entry.version) for entry in entries)
-        paths.append(listing_path(table, number, files))
-    return paths
-
-
-def listing_path(table: str, part: int, files: Iterable[tuple[str, str]]) -> str:
-    """Return the workspace path that stores the list of input files for one part of a table.
-
-    The name contains a hash of each file's (uri, version), so it changes when any file does.
-    """
-    versioned_uris = ["|".join(file) for file in files]
-    return f"{table}/_files/{part:05d}-{digest(*versioned_uris)}{SUFFIX}"
-
-
-def failure(stage: str, type_: str, message: str) -> dict[str, str]:
-    """Create the value of the column ``error`` for a failed row.
-
-    Args:
-        stage: The step that has failed, such as "index" or "load".
-        type_: A short name for the cause, such as "missing".
-        message: An explanation for the user.
-    """
-    # The message may quote data with an unpaired surrogate, which Arrow cannot store.
-    valid_message = message.encode(errors="replace").decode()
-    return {"stage": stage, "type": type_, "message": valid_message}
 
 
 def check_name(kind: str, name: str) -> None:

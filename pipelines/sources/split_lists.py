@@ -8,8 +8,9 @@ from collections.abc import Iterable, Sequence
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.text import compose, decode_or_escape
+from nextscale.pipelines.sources.records import File
 from nextscale.pipelines.sources.selection import split_of_list, split_of_sample
-from nextscale.pipelines.sources.source import File, Source
+from nextscale.pipelines.sources.source import Source
 
 # A line has a path, and perhaps the number of a class.
 _LINE = re.compile(r"\s*(?:\./|/)?(\S.*?)(?:[\s,]+\d+)?\s*")

@@ -12,14 +12,8 @@ from nextscale.pipelines.sources.formats.metadata import to_json
 from nextscale.pipelines.sources.formats.parquet import identify_rows
 from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.read import read_bytes
-from nextscale.pipelines.sources.source import (
-    Errors,
-    Modality,
-    Record,
-    Row,
-    Source,
-    failure,
-)
+from nextscale.pipelines.sources.records import Errors, Record, Row, failure
+from nextscale.pipelines.sources.source import Modality, Source
 
 
 class JsonRows(Modality):

@@ -24,16 +24,10 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 from nextscale.pipelines.sources.formats.placeholders import strip_end_tokens
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.records import Columns, Errors, Glimpse, Row, failure
+from nextscale.pipelines.sources.registry import TABLE_KINDS
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
-from nextscale.pipelines.sources.source import (
-    TABLE_KINDS,
-    Columns,
-    Errors,
-    Glimpse,
-    Row,
-    Source,
-    failure,
-)
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.texts.json_rows import JsonRows
 from nextscale.pipelines.texts.messages import (
     CONTEXT,

@@ -9,11 +9,12 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
+from nextscale.pipelines.web.page_images import wanted_names
 from nextscale.pipelines.web.recipe import WebRecipe
 from nextscale.pipelines.web.score import with_verdicts
 

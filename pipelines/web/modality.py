@@ -24,12 +24,14 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     metadata_columns,
     require_columns,
 )
-from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Row, Source, failure
+from nextscale.pipelines.sources.records import Columns, Errors, Glimpse, Row, failure
+from nextscale.pipelines.sources.source import Format, Source
 from nextscale.pipelines.texts.json_rows import JsonRows
 from nextscale.pipelines.texts.messages import MessageImage, read_messages
 from nextscale.pipelines.web import tar_documents
+from nextscale.pipelines.web.page_images import list_files_of_pages, wanted_names
 
 # If a document's images are timestamps in a video, one of these columns may name the video.
 VIDEO_IDS = ("video_id", "id")
@@ -83,6 +85,21 @@ class Interleaved(JsonRows):
             with suppress(DecodeError):
                 images.append(decode(file["data"] or b"", short_side).rgb)
         return Glimpse(texts, images)
+
+    def own_format(self, source: Source) -> Format | None:
+        return tar_documents if source.kind == "webdataset" else None
+
+    def reads_links(self, source: Source) -> bool:
+        return True  # The URLs of the images are inside the document.
+
+    def list_image_files(self, source: Source, rows: pa.Table) -> list[list[bytes | None]]:
+        """Read the images, which a loaded document only names."""
+        wanted = [wanted_names(page.as_py(), sys.maxsize) for page in rows["bytes"]]
+        images_by_row = read_page_images(source, rows, wanted).to_pylist()
+        return [[image["data"] for image in images] for images in images_by_row]
+
+    def list_files_in_content(self, source: Source, rows: pa.Table) -> Iterator[tuple[int, str]]:
+        return list_files_of_pages(source, rows)
 
     def names_files(self, content: bytes) -> bool:
         """Return whether a document names an image by a path, and not by a URL or by its bytes."""

@@ -13,10 +13,11 @@ import pyarrow.compute as pc
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.sources.named_images import image_places, read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import image_places, read_page_images
 from nextscale.pipelines.stages.context import Run, Scored
 from nextscale.pipelines.stages.inputs import SampleInput
 from nextscale.pipelines.stages.score.score import score as score_samples
+from nextscale.pipelines.web.page_images import wanted_names
 from nextscale.pipelines.web.recipe import WebRecipe
 
 

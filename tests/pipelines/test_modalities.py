@@ -20,7 +20,9 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.schema import recipe_schema
 from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.read import read_bytes
-from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
+from nextscale.pipelines.sources.records import Errors
+from nextscale.pipelines.sources.registry import MODALITIES
+from nextscale.pipelines.sources.source import Modality, Source, all_modalities
 from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
 from nextscale.pipelines.texts.modality import Texts
 from nextscale.pipelines.texts.recipe import TextRecipe
@@ -179,5 +181,4 @@ def test_only_the_registry_branches_on_the_name_of_a_modality() -> None:
         if path != ROOT / "tools/commands/extras.py"
         for _ in conditions_on_media(parse_module(path))
     ]
-    registry = "pipelines/sources/source.py"
-    assert files_with_conditions == [registry], "ask `source.modality` or `recipe.modality` instead"
+    assert not files_with_conditions, "ask `source.modality` or `recipe.modality` instead"

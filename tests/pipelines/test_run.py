@@ -25,7 +25,7 @@ from nextscale.pipelines.recipes.load import build_recipe, load_recipe, recipe_c
 from nextscale.pipelines.recipes.recipe import Pack
 from nextscale.pipelines.run import curate, outdated_tables, require_pools
 from nextscale.pipelines.sources.listing import Listing
-from nextscale.pipelines.sources.source import MODALITIES
+from nextscale.pipelines.sources.registry import MODALITIES
 from nextscale.pipelines.stages.extract_codes import extract_codes
 from tests.source_modules import MODALITY_FOLDERS
 

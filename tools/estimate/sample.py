@@ -23,8 +23,9 @@ from nextscale.pipelines.sources.index import IndexInput
 from nextscale.pipelines.sources.join import annotate_tables
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.occurrences import number_in_order
+from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.samples import files_table
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 Floats = NDArray[np.float64]
 REPLICATES = 400  # The number of bootstrap replicates.

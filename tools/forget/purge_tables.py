@@ -33,7 +33,7 @@ from nextscale.pipelines.engine.row_inputs import (
     write_row_inputs,
 )
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.sources.source import listing_path
+from nextscale.pipelines.sources.records import listing_path
 from nextscale.tools.forget.removal import SAMPLE_TABLES, Removal
 
 

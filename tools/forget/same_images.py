@@ -29,7 +29,8 @@ from nextscale.pipelines.decisions.copies import (
 )
 from nextscale.pipelines.engine.id_search import Ids, Rows, find_rows, read_matches
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.sources.source import DEFAULT_MODALITY, Source
+from nextscale.pipelines.sources.registry import DEFAULT_MODALITY
+from nextscale.pipelines.sources.source import Source
 from nextscale.tools.forget.copies import load_samples
 from nextscale.tools.forget.stored import Stored
 

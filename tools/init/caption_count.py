@@ -13,8 +13,9 @@ from nextscale.pipelines.sources.first_samples import has_faces
 from nextscale.pipelines.sources.formats.metadata import SEVERAL
 from nextscale.pipelines.sources.join import annotate
 from nextscale.pipelines.sources.listing import list_source
+from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.samples import files_table, index_files
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 MAX_SAMPLES = 5_000  # At most this many samples are examined.
 MAX_TABLES = 10  # They are drawn from at most this many tables or tars.

@@ -36,7 +36,7 @@ def alignment_section(
     con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided
 ) -> AlignmentSection | None:
     """Return the section with examples of all sizes of movements, or None if nothing has moved."""
-    if not recipe.aligns_edits:
+    if not getattr(recipe, "aligns_edits", False):  # Only recipes of edits have this property.
         return None
     if "alignment" not in con.sql(decided.scores).columns:  # The scores are older than the recipe.
         return None

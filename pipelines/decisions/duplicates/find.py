@@ -26,7 +26,7 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.moves import earlier_origins, moves_of
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.edits.pair_probe import pair_differences
+from nextscale.operators.edits.pair_probe import edit_differences
 from nextscale.operators.image.perceptual_hash import (
     DEFAULT_MAX_DIFFERENCE,
     DEFAULT_RADIUS,
@@ -111,7 +111,7 @@ class Perceptual:
         if self.max_difference is None:
             return None
         if "pair_thumbnails" in columns.names:
-            return ThumbnailCheck("pair_thumbnails", pair_differences, self.max_difference)
+            return ThumbnailCheck("pair_thumbnails", edit_differences, self.max_difference)
         if "tiny_thumbnail" in columns.names:
             return ThumbnailCheck("tiny_thumbnail", local_differences, self.max_difference)
         return None

@@ -35,17 +35,17 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 from nextscale.pipelines.sources.formats.text_tables import TextRow, describe_long_line
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
-from nextscale.pipelines.sources.source import (
+from nextscale.pipelines.sources.records import (
     ColumnFinder,
     Errors,
     File,
     Record,
-    Source,
     SourceEntry,
-    TableOptions,
     failed_record,
     failure,
 )
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import TableOptions
 
 VERSION = "|2"  # It is part of the version of each file. Increase it when cells are read otherwise.
 AHEAD_BYTES = 4 << 20  # The read-ahead for tables in an object store.

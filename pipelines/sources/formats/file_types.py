@@ -6,7 +6,9 @@ from fnmatch import fnmatchcase
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.pipelines.sources.compressed import compression_of, is_packed
-from nextscale.pipelines.sources.source import File, Modality, Source, SourceEntry
+from nextscale.pipelines.sources.records import File, SourceEntry
+from nextscale.pipelines.sources.registry import CONTAINER_KINDS
+from nextscale.pipelines.sources.source import Modality, Source
 
 # Matches names that start with a dot (but not ``./a.jpg``), and the helper folders of macOS,
 # Synology, Windows, Spark and Delta Lake (see `table_formats`).
@@ -85,7 +87,7 @@ def is_table(source: Source, uri: str) -> bool:
     # One JSON object may hold both the samples and their annotations, as in COCO.
     if not source.records and any(joined.covers(uri) for joined in source.annotations):
         return False
-    if source.kind != "pairs":
+    if source.kind in CONTAINER_KINDS:
         return table_kind(uri) == source.kind
     # Unless the recipe names them, tars contain the images of the tables, and texts are notes.
     return table_kind(uri) in (TABLES if patterns else ("parquet", "jsonl", "csv"))

@@ -36,14 +36,9 @@ from nextscale.pipelines.sources.formats.tables import reader_version
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import zip_problem
-from nextscale.pipelines.sources.source import (
-    Annotations,
-    File,
-    Source,
-    SourceEntry,
-    failure,
-    sample_row,
-)
+from nextscale.pipelines.sources.records import File, SourceEntry, failure
+from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.table_options import Annotations
 
 METADATA_TABLES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
 # yt-dlp writes a.info.json, and Google Takeout a.jpg.supplemental-metadata.json.

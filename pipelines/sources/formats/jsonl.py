@@ -30,15 +30,15 @@ from nextscale.pipelines.sources.formats.json_records import (
 from nextscale.pipelines.sources.formats.metadata import parse_json
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
-from nextscale.pipelines.sources.source import (
+from nextscale.pipelines.sources.records import (
     ColumnFinder,
     File,
     Record,
-    Source,
     SourceEntry,
     failed_record,
     failure,
 )
+from nextscale.pipelines.sources.source import Source
 
 PIECE_BYTES = 8 << 20  # The size of the pieces in which an uncompressed file is indexed.
 LARGE_PIECE_BYTES = 32 << 20  # The minimum piece size for arrays and compressed files.

@@ -14,7 +14,8 @@ from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.formats.caption_lines import join_tags, split_lines
 from nextscale.pipelines.sources.formats.placeholders import replace_placeholders
 from nextscale.pipelines.sources.limits import MAX_DEPTH, MAX_FIELD_BYTES, MAX_ROW_BYTES
-from nextscale.pipelines.sources.source import Row, Source, failure
+from nextscale.pipelines.sources.records import Row, failure
+from nextscale.pipelines.sources.source import Source
 
 # The usual names of the caption column on the Hugging Face Hub, in order of preference.
 CAPTION_COLUMNS = ("caption", "text", "txt", "prompt")
@@ -107,9 +108,9 @@ def clean_sample(source: Source, row: Row) -> Row:
         texts = list_texts(source, source.caption_column, "given", [note])
         row[SOURCE_TEXTS] = texts if len(texts) > 1 else None
 
-    if not row["caption"] and source.modality.example == "edit" and not source.reference:
-        message = f"{row['key']}: the instruction is only {given!r:.100}"
-        row["error"] = failure("index", "no_instruction", message)
+    error = None if row["caption"] else source.modality.empty_caption_error(source, row, given)
+    if error:
+        row["error"] = error
     fail_if_garbled(source, row)
     return row
 

@@ -16,7 +16,8 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.vectors import encode_vector
 from nextscale.pipelines.sources.media_files import MISSING
-from nextscale.pipelines.sources.source import Record, Source, failed_record
+from nextscale.pipelines.sources.records import Record, failed_record
+from nextscale.pipelines.sources.source import Source
 
 _CHUNK_BYTES = 4 << 20
 _BUFFER_BYTES = 16 << 20

@@ -42,18 +42,18 @@ from nextscale.pipelines.sources.formats.table_formats import (
 )
 from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
-from nextscale.pipelines.sources.source import (
+from nextscale.pipelines.sources.records import (
     ColumnFinder,
     Columns,
     Errors,
     File,
     Record,
     Row,
-    Source,
     SourceEntry,
     failed_record,
     failure,
 )
+from nextscale.pipelines.sources.source import Source
 
 PIECE_BYTES = 32 << 20
 """Tables of URLs are indexed in pieces of this size, which is about 300,000 rows of LAION."""

@@ -8,7 +8,8 @@ from nextscale.pipelines.sources.fields import root_columns
 from nextscale.pipelines.sources.formats.file_types import table_kind
 from nextscale.pipelines.sources.formats.metadata import WEIGHTS
 from nextscale.pipelines.sources.formats.text_tables import DELIMITERS
-from nextscale.pipelines.sources.source import Columns, Source
+from nextscale.pipelines.sources.records import Columns
+from nextscale.pipelines.sources.source import Source
 
 
 class WrongSchemaError(ValueError):

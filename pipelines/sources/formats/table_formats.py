@@ -20,7 +20,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.user_errors import require_packages
 from nextscale.pipelines.sources.formats.parquet_rows import ParquetGroups, whole_columns
-from nextscale.pipelines.sources.source import File
+from nextscale.pipelines.sources.records import File
 
 _DELTA_LOG = "_delta_log"
 # For each format, the folder of its log within the table's folder, and the names of its files.

@@ -21,15 +21,9 @@ from nextscale.pipelines.sources.formats.numpy_arrays import arrays_version, wit
 from nextscale.pipelines.sources.formats.parquet_schema import all_columns, source_columns
 from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.media_files import MISSING
-from nextscale.pipelines.sources.source import (
-    ColumnFinder,
-    File,
-    Record,
-    Row,
-    Source,
-    SourceEntry,
-    TableOptions,
-)
+from nextscale.pipelines.sources.records import ColumnFinder, File, Record, Row, SourceEntry
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import TableOptions
 
 
 class Container(Protocol):
@@ -90,11 +84,11 @@ def reader_version(uri: str) -> str:
 
 
 def _read_table_list(source: Source) -> dict[str, str]:
-    """Map each table to its image folder, if the dataset has a `Preset.table_list`.
+    """Map each table to its image folder, if the dataset has a `FileLayout.table_list`.
 
     Raises ValueError if the list is malformed.
     """
-    uri = source.preset and source.preset.table_list
+    uri = source.file_layout.table_list
     if not uri or not source.storage.exists(uri):
         return {}
     folder_by_table = {}

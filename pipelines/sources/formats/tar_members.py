@@ -17,7 +17,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import Unpacked
 from nextscale.pipelines.sources.limits import MAX_FILE_BYTES
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
-from nextscale.pipelines.sources.source import failure
+from nextscale.pipelines.sources.records import failure
 
 # A small read, which covers the end of a sample and the start of the next, with their sidecars.
 HEADER_BYTES = 8 << 10

@@ -14,11 +14,12 @@ from nextscale.pipelines.sources.formats.jsonl import parse_object
 from nextscale.pipelines.sources.formats.parquet import explain
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
-from nextscale.pipelines.sources.source import ColumnFinder, File, Record, Source, SourceEntry
+from nextscale.pipelines.sources.records import ColumnFinder, File, Record, SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 
-class PairImage(NamedTuple):
-    """The location of an image, with the fields of `schema.PAIR_FILE`."""
+class ImageLocation(NamedTuple):
+    """The location of an image, with the fields of `schema.IMAGE_LOCATION`."""
 
     uri: str
     offset: int | None = None  # The byte offset in a tar, or the row number in a Parquet file.
@@ -67,7 +68,7 @@ def _tar_records(source: Source, uri: str) -> Iterator[Record]:
                 name, _, suffix = field.lstrip(".").rpartition(".")
                 content = tar.extractfile(member) if member.size <= MAX_ROW_BYTES else None
                 if suffix in IMAGES:
-                    record[name or suffix] = PairImage(uri, member.offset_data, member.size)
+                    record[name or suffix] = ImageLocation(uri, member.offset_data, member.size)
                 elif suffix == "json" and content:
                     with suppress(TextError):  # The sample fails if it needs this member.
                         record[name or suffix] = parse_object(content.read(), source.encoding)

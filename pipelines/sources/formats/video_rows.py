@@ -19,7 +19,8 @@ from nextscale.pipelines.sources.formats.metadata import (
     to_json,
 )
 from nextscale.pipelines.sources.keys import table_sample
-from nextscale.pipelines.sources.source import Source, failure
+from nextscale.pipelines.sources.records import failure
+from nextscale.pipelines.sources.source import Source
 
 _CLOCK = re.compile(r"(?:(?:(\d+):)?([0-5]?\d):(?=[0-5]?\d(?:\.|$)))?(\d+(?:\.\d*)?|\.\d+)")
 _MAX_TIME_S = 1e9  # About 30 years. This also excludes JSON numbers too large for a float.

@@ -41,18 +41,9 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 )
 from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.read import read_bytes
-from nextscale.pipelines.sources.source import (
-    STARTERS,
-    TABLE_KINDS,
-    Columns,
-    Errors,
-    Glimpse,
-    Modality,
-    Record,
-    Row,
-    Source,
-    failure,
-)
+from nextscale.pipelines.sources.records import Columns, Errors, Glimpse, Record, Row, failure
+from nextscale.pipelines.sources.registry import STARTERS, TABLE_KINDS
+from nextscale.pipelines.sources.source import Modality, Source
 
 # The usual names of the column with images or their URLs, in order of preference.
 IMAGE_COLUMNS = ("image", "img", "jpg", "image_path", "image_url", "url", "file_name")

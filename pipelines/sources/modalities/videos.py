@@ -20,17 +20,9 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key, video_rows
 from nextscale.pipelines.sources.media_files import hash_located_videos, locate
-from nextscale.pipelines.sources.source import (
-    STARTERS,
-    TABLE_KINDS,
-    Columns,
-    Errors,
-    Glimpse,
-    Modality,
-    Record,
-    Row,
-    Source,
-)
+from nextscale.pipelines.sources.records import Columns, Errors, Glimpse, Record, Row
+from nextscale.pipelines.sources.registry import STARTERS, TABLE_KINDS
+from nextscale.pipelines.sources.source import Modality, Source
 
 # Clips and large videos have no `sha256`, so this SQL identifies their file by name and size. Both
 # are equal in all sources that list the file.

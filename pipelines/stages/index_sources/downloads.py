@@ -24,7 +24,8 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import first_samples
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import SampleInput, read_samples
 
 CHECKED_ROWS = 20  # This many rows of each source are searched for URLs.
@@ -39,8 +40,8 @@ class LinkInput(SampleInput):
         return read_samples(storage, self.samples, part).sort_by("sample_id")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Append the documents with image URLs or the inputs to edit, or else null ``bytes``."""
-        if self.source.modality.image_names_in == "bytes" or self.source.has_generated_outputs:
+        """Append the content from which images are found or generated, or else null ``bytes``."""
+        if self.source.modality.reads_links(self.source):
             return read_media(self.source, rows)
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 

@@ -16,7 +16,8 @@ from nextscale.pipelines.sources.index import index_phase, latest_index
 from nextscale.pipelines.sources.join import list_joins
 from nextscale.pipelines.sources.joined_tables import JoinedTable
 from nextscale.pipelines.sources.listing import list_sources
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.downloads import download_phase
 from nextscale.pipelines.stages.index_sources.overrides import apply_overrides

@@ -29,8 +29,9 @@ from nextscale.pipelines.sources.part_facts import (
     list_versions,
     load_facts,
 )
+from nextscale.pipelines.sources.records import File, failure
 from nextscale.pipelines.sources.selection import split_of_list
-from nextscale.pipelines.sources.source import File, Source, failure
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.sources.split_lists import find_listed
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from nextscale.infra.image.pixels import decode, encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.edits.pair_document import PAIR_TURN, PairDocument
+from nextscale.operators.edits.pair_document import EDIT_TURN, PairDocument
 
 
 def test_a_pair_becomes_its_input_images_then_the_instruction_then_the_target(photos):
@@ -26,7 +26,7 @@ def test_a_pair_becomes_its_input_images_then_the_instruction_then_the_target(ph
             "doc_id": ["1", "2", "3"],
             "source": ["s"] * 3,
             "task": ["edit"] * 3,
-            "turns": pa.array([[turn] for turn in (*turns, turns[0])], pa.list_(PAIR_TURN)),
+            "turns": pa.array([[turn] for turn in (*turns, turns[0])], pa.list_(EDIT_TURN)),
             "error": pa.array([None, None, failed], ERROR_TYPE),
         }
     )
@@ -67,7 +67,7 @@ def test_boxes_follow_an_aligned_input(originals):
         # This affine matrix maps x to (x - 0.1) / 0.9, and leaves y unchanged.
         "alignment": [1 / 0.9, 0, -0.1 / 0.9, 0, 1, 0],
     }
-    turns = pa.array([[turn]], pa.list_(PAIR_TURN))
+    turns = pa.array([[turn]], pa.list_(EDIT_TURN))
     batch = pa.table({"turns": turns, "error": pa.nulls(1, ERROR_TYPE)})
     table = PairDocument(originals=originals, coordinates="pixels")(batch)
     [[condition, text, target]] = table["segments"].to_pylist()

@@ -9,7 +9,7 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.edits.pair_document import PAIR_TURN, PairDocument
+from nextscale.operators.edits.pair_document import EDIT_TURN, PairDocument
 from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.image.original_image import OriginalImage
 from nextscale.operators.web.web_document import WebDocument
@@ -37,7 +37,7 @@ def test_images_pairs_and_pages_keep_their_files():
 
     # An editing pair keeps both of its files.
     turn = {"sample_id": "a", "instruction": TEXT, "images": [data, data]}
-    turns = pa.array([[turn]], pa.list_(PAIR_TURN))
+    turns = pa.array([[turn]], pa.list_(EDIT_TURN))
     pair = PairDocument(originals=True)(
         pa.table({"turns": turns, "error": pa.nulls(1, ERROR_TYPE)})
     )

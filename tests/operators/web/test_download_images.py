@@ -6,7 +6,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.schema import ERROR_TYPE, PAIR_FILE, WORKSPACE
+from nextscale.infra.schema import ERROR_TYPE, IMAGE_LOCATION, WORKSPACE
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.web import download_images, http_images
 from nextscale.operators.web.download_images import DownloadImages
@@ -44,7 +44,7 @@ def test_each_url_is_downloaded_once_and_each_row_gets_its_own_status(
                 ("offset", pa.int64()),
                 ("length", pa.int64()),
                 ("bytes", pa.large_binary()),
-                ("files", pa.list_(PAIR_FILE)),
+                ("files", pa.list_(IMAGE_LOCATION)),
                 ("error", ERROR_TYPE),
             ]
         )

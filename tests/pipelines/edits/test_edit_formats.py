@@ -10,6 +10,7 @@ from PIL import Image
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.edits.columns import PRESETS, PairColumns
+from nextscale.pipelines.edits.layout import edit_columns
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_phase
@@ -429,7 +430,7 @@ def test_init_recognises_published_layouts(name, tmp_path, workspace):
     for path, content in files.items():
         Storage(str(tmp_path)).write(path, content)
     source = detect_layout(Survey(str(tmp_path), find_modality("pair"))).source(str(tmp_path))
-    assert source.preset == PRESETS[name]
+    assert edit_columns(source) == PRESETS[name]
     rows = read_media(source, index_pairs(source, workspace))
     assert rows["error"].to_pylist() == [None] * len(expected)
 

@@ -12,7 +12,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.formats import json_records
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.source import Annotations, Source
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import Annotations
 from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
 from tests.pipelines.sources.source_files import jsonl, parquet, tar
 

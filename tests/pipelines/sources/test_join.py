@@ -20,7 +20,8 @@ from nextscale.pipelines.engine import dataflow
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources import index, join, joined_tables
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.source import Annotations, Source
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.table_options import Annotations
 from nextscale.pipelines.stages.index_sources.index_sources import index_and_join
 from nextscale.tools.forget.removal import select_samples
 from tests.pipelines.histories.media import create_video

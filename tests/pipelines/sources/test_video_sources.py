@@ -20,7 +20,8 @@ from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.read import load_order, read_media
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import KeptInput, SampleInput
 
 

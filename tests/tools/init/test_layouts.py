@@ -15,9 +15,10 @@ from nextscale.pipelines.sources.formats.metadata import texts_of
 from nextscale.pipelines.sources.index import IndexInput
 from nextscale.pipelines.sources.join import annotate_tables
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.samples import files_table
+from nextscale.pipelines.web.page_images import wanted_names
 from nextscale.tools.init.init import create_recipe
 from tests.pipelines.sources.source_files import tar
 

@@ -12,7 +12,7 @@ from nextscale.pipelines.sources.formats.file_types import (
     split_name,
     table_kind,
 )
-from nextscale.pipelines.sources.source import SHARD
+from nextscale.pipelines.sources.table_options import SHARD
 from nextscale.pipelines.texts.messages import chat_columns
 from nextscale.tools.init.layouts.from_folders import (
     file_patterns,
@@ -60,7 +60,7 @@ def detect_layout(survey: Survey) -> Layout:
     if guesses and _outranks_files(survey, guesses[0]):
         return _select_tables(survey, guesses)
 
-    if survey.has_pairs:
+    if survey.has_edits:
         layout = guess_parallel_folders(survey) if survey.has_own_media else None
         if layout or guesses:
             return layout or _select_tables(survey, guesses)

@@ -12,7 +12,7 @@ from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.formats.folder import find_sidecars
 from nextscale.pipelines.sources.formats.metadata import read_sidecar
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
-from nextscale.pipelines.sources.source import File
+from nextscale.pipelines.sources.records import File
 from nextscale.tools.init.layouts.from_tables import (
     file_fields,
     join_by_file,
@@ -137,7 +137,7 @@ def _find_annotations(survey: Survey, paths: Sequence[str]) -> Settings:
     """Return ``annotations`` for the best table that names these files and has further columns."""
     tables = sorted(survey.tables, key=lambda table: text_field(survey, table) is None)
     for table in tables:
-        is_implicit = (table.is_folder_metadata or table.is_own_listing) and not survey.has_pairs
+        is_implicit = (table.is_folder_metadata or table.is_own_listing) and not survey.has_edits
         is_useful = len(table.names) > 1 and not is_implicit and split_rank(table.label) >= 0
         joined = is_useful and file_fields(survey, table) and join_by_file(survey, table, paths)
         if joined:

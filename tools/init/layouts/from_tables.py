@@ -70,7 +70,7 @@ class Guess(NamedTuple):
 def guess_table(survey: Survey, table: TableHead) -> Guess | None:
     """Return the settings for a table, or None if it does not seem to describe samples."""
     modality = survey.modality
-    if survey.has_pairs:
+    if survey.has_edits:
         return _guess_edits(survey, table)
     is_page = {"texts", "images"} <= set(table.names)  # Its images may be times in a video.
     guess = _guess_captioned(survey, table) if modality.has_captions and not is_page else None
@@ -134,7 +134,7 @@ def _is_row_id(table: TableHead, field: str) -> bool:
 
 def text_field(survey: Survey, table: TableHead) -> str | None:
     """Return the field that most likely holds a caption or an instruction, or None."""
-    is_edit = survey.has_pairs
+    is_edit = survey.has_edits
     # Beside a caption, an instruction is the prompt of the model that has written the caption.
     vocabulary = ("instruction", "edit", "prompt", *TEXT_WORDS) if is_edit else TEXT_WORDS
     usual = None if is_edit else caption_column(survey.source, table.fields)
@@ -357,7 +357,7 @@ def _has_layout(table: TableHead, name: str) -> bool:
     if preset.group and preset.group not in table.names:
         return False
     for record in table.records:
-        edit = next(preset.pairs(dict.fromkeys(table.embedded, (True,)) | dict(record.values)))
+        edit = next(preset.edits(dict.fromkeys(table.embedded, (True,)) | dict(record.values)))
         is_single_path = len(edit.images) == 1 and isinstance(edit.images[0], str)
         if all(edit.images) and edit.instruction and (preset.halves or not is_single_path):
             return True

@@ -13,7 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.operators.text.text_probe import TextError, parse
 from nextscale.operators.web import web_page
 from nextscale.operators.web.download_images import is_url
-from nextscale.pipelines.edits.image_cells import locate_images
+from nextscale.pipelines.edits.layout import edit_columns
 from nextscale.pipelines.sources.annotations import sample_key
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.fields import root_columns
@@ -22,10 +22,12 @@ from nextscale.pipelines.sources.formats.metadata import SEVERAL, caption_column
 from nextscale.pipelines.sources.join import annotate, list_joins
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.media_files import path_of
-from nextscale.pipelines.sources.named_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.named_images import read_page_images
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.records import Row
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
-from nextscale.pipelines.sources.source import Row, Source
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.web.page_images import wanted_names
 from nextscale.tools.init.layouts.survey import Layout
 
 READ_SAMPLES = 32
@@ -55,8 +57,7 @@ def read_first_samples(source: Source) -> list[Row]:
     _, archives = split_archives(source, entries)
     samples = list(itertools.islice(samples_to_check(source, entries), READ_SAMPLES))
     samples = annotate(source, entries, samples)
-    if source.has_pairs:
-        locate_images(source.storage, source, None, samples)
+    source.modality.locate_files(source.storage, source, None, samples)
 
     rows = []
     for sample in samples:
@@ -77,7 +78,7 @@ def _describe(source: Source, row: Row) -> Row:
     error = row["error"]
     if source.modality.has_captions:
         files = row["files"] or [{"uri": row["uri"], "column": None}]
-        if row["files"] and source.pair_columns.mask:
+        if row["files"] and edit_columns(source).mask:
             files = files[:-1]
         names = [file["column"] or file["uri"] for file in files]
         captions = [text for text in texts_of(row) if text["weight"]]
@@ -146,14 +147,14 @@ def _show_example(source: Source, rows: list[Row]) -> list[str]:
     example = max(rows, key=lambda row: (bool(row["text"]), bool(row["names"])))
     names = [name.partition(";base64")[0][:MAX_CHARS] for name in example["names"]]
     files = ", ".join(names)
-    if source.has_pairs and len(names) > 1:
+    if source.modality.example == "edit" and len(names) > 1:
         files = f"{', '.join(names[:-1])} -> {names[-1]}"
     text = " ".join((example["text"] or "").split())
     if len(text) > MAX_CHARS:
         text = f"{text[:MAX_CHARS]}…"
 
     notes = [" ".join(filter(None, ("example:", files, repr(text) if text else "(no text)")))]
-    if source.has_pairs and not text:
+    if source.modality.example == "edit" and not text:
         notes.append(
             "warning: the edits have no instructions: set `caption_files` or "
             "`columns.instruction`, or let a `judge` write them (docs/guides/edits.md)"

@@ -26,9 +26,11 @@ from nextscale.pipelines.sources.formats.folder import METADATA_TABLES, group_si
 from nextscale.pipelines.sources.formats.json_records import ARRAY, WHOLE_OBJECT, list_collections
 from nextscale.pipelines.sources.formats.metadata import SIDECARS
 from nextscale.pipelines.sources.formats.tables import read_table, table_reader
-from nextscale.pipelines.sources.formats.tar_records import PairImage
+from nextscale.pipelines.sources.formats.tar_records import ImageLocation
+from nextscale.pipelines.sources.records import File, Record
 from nextscale.pipelines.sources.selection import select_files
-from nextscale.pipelines.sources.source import File, Modality, Record, Source, TableOptions
+from nextscale.pipelines.sources.source import Modality, Source
+from nextscale.pipelines.sources.table_options import TableOptions
 from nextscale.tools.init.layouts.names import (
     FILE_WORDS,
     base_name,
@@ -103,7 +105,7 @@ class TableHead:
     def embedded(self) -> list[str]:
         """The Parquet columns or tar members that contain files."""
         first = self.records[0]
-        members = [name for name, value in first.values.items() if isinstance(value, PairImage)]
+        members = [name for name, value in first.values.items() if isinstance(value, ImageLocation)]
         return first.columns.media if first.columns else members
 
     @cached_property
@@ -138,7 +140,7 @@ class Survey:
     def __init__(self, path: str, modality: Modality) -> None:
         self.path = path
         self.modality = modality
-        self.has_pairs = "pairs" in modality.kinds
+        self.has_edits = modality.example == "edit"
         self.suffixes = VIDEOS if modality.is_streamed else IMAGES
         self.source = Source(name="mine", kind="folder", path=path, split="all")
         self.files = select_files(self.source).files
@@ -183,7 +185,7 @@ class Survey:
             and not is_documentation(file.uri)
             and file not in self._own_sidecars
         ]
-        if not self.has_pairs:
+        if not self.has_edits:
             files = [file for file in files if table_kind(file.uri) != "webdataset"]
         files.sort(key=lambda file: (-split_rank(file.uri), -file.size_bytes, file.uri))
 
@@ -221,7 +223,7 @@ class Survey:
             with suppress(OSError, ValueError):  # The run reports a damaged file if it needs it.
                 tables += self._read_heads(file)
         tables = [table for table in tables if table.records]
-        is_flat = self.has_own_media and self.modality.has_captions and not self.has_pairs
+        is_flat = self.has_own_media and self.modality.has_captions and not self.has_edits
         if is_flat and not any(map(self._names_present_files, tables)):
             return self._search_later_rows(tables)
         return tables
@@ -333,7 +335,7 @@ class Survey:
         texts = [number for number, cell in enumerate(cells) if is_sentence(cell)]
         if texts:
             names[max(texts, key=lambda number: len(cells[number]))] = "caption"
-        if files and not self.has_pairs:
+        if files and not self.has_edits:
             names[files[0]] = getattr(Source, self.modality.file_option)
         return names
 

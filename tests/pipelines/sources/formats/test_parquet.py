@@ -13,7 +13,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.formats import parquet as parquet_source
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 
 def parquet(table, **options):

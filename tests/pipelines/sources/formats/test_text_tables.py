@@ -11,7 +11,7 @@ from nextscale.infra import text
 from nextscale.infra.text import read_lines
 from nextscale.pipelines.sources.formats import text_tables
 from nextscale.pipelines.sources.formats.csv import read_cells
-from nextscale.pipelines.sources.source import TableOptions
+from nextscale.pipelines.sources.table_options import TableOptions
 
 HEADER = ["image", "caption", "source"]
 ROWS = [["a.jpg", 'A sign: "Stop", in red', "café"], ["b.jpg", "Two dogs; asleep", "web"]]

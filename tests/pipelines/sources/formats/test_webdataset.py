@@ -10,7 +10,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_groups import parts_of
 from nextscale.pipelines.sources.listing import list_source
-from nextscale.pipelines.sources.source import Source, SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.source import Source
 
 
 def tar_of(*members, **options):
