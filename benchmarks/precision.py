@@ -70,8 +70,9 @@ def compare_codes(photos: Path, count: int, level: int) -> None:
     exact, rounded = np.array(rows).T
     change = estimate_mean(rounded - exact)
     print(
-        f"{len(rows)} images: {exact.mean():.2f} dB in fp32, {rounded.mean():.2f} in bf16, a change "
-        f"of {change.low:.3f} to {change.high:.3f}, the largest loss {max(exact - rounded):.2f}"
+        f"{len(rows)} images: {exact.mean():.2f} dB in fp32, {rounded.mean():.2f} in bf16, "
+        f"a change of {change.low:.3f} to {change.high:.3f}, "
+        f"the largest loss {max(exact - rounded):.2f}"
     )
 
 
