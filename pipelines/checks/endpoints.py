@@ -17,7 +17,7 @@ from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.trial import reach_servers, try_servers
 from nextscale.operators.vlm.vllm_server import check_vllm
-from nextscale.pipelines.engine.asking import require_engines
+from nextscale.pipelines.asking.ask_servers import require_engines
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.session import uses_ray
 from nextscale.pipelines.engine.status import Comparison

@@ -34,7 +34,7 @@ from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import part_tasks
-from nextscale.pipelines.engine.asking import ask_servers
+from nextscale.pipelines.asking.ask_servers import ask_servers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.failed_rows import Failures, check_new_parts, discard_failed_part
 from nextscale.pipelines.engine.in_process import (
@@ -48,7 +48,7 @@ from nextscale.pipelines.engine.one_pass import (
     choose_followers,
     join_other_sources,
 )
-from nextscale.pipelines.engine.paid_work import paying
+from nextscale.pipelines.asking.paid_work import paying
 from nextscale.pipelines.engine.part_tasks import FinishedPart
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts

@@ -15,7 +15,7 @@ from nextscale.infra.schema import ERROR_TYPE, FILE_HASH, PREVIOUS
 from nextscale.infra.tables.accounting import USED
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.questions import load_answered, read_spans, with_answers
+from nextscale.pipelines.asking.questions import load_answered, read_spans, with_answers
 from nextscale.pipelines.engine.reuse import (
     OLD,
     PreviousRows,

@@ -23,7 +23,7 @@ from nextscale.operators.vlm.stored_answers import (
     without_discarded,
 )
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.questions import list_questions
+from nextscale.pipelines.asking.questions import list_questions
 from nextscale.pipelines.plan.sampled_rows import load_batches, sample_rows
 
 

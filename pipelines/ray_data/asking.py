@@ -19,7 +19,7 @@ from nextscale.operators.vlm.answers import PendingAnswers
 from nextscale.operators.vlm.client import HOW_TO_CONTINUE
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import StoredAnswers
-from nextscale.pipelines.engine.asking import require_engines
+from nextscale.pipelines.asking.ask_servers import require_engines
 from nextscale.pipelines.engine.stages import operators_for_questions
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from nextscale.operators.vlm.stored_answers import select_answers
 from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING
-from nextscale.pipelines.engine.questions import list_questions
+from nextscale.pipelines.asking.questions import list_questions
 from nextscale.pipelines.engine.row_inputs import read_row_inputs, write_row_inputs
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_reader import split_batches

@@ -7,10 +7,11 @@ import psutil
 import pytest
 
 from nextscale.infra.errors import WorkerError
-from nextscale.pipelines.engine import asking, side_tasks
-from nextscale.pipelines.engine.ask_worker import Report
+from nextscale.pipelines.asking import ask_servers
+from nextscale.pipelines.engine import side_tasks
+from nextscale.pipelines.asking.ask_worker import Report
 from nextscale.pipelines.engine.pool import RunCosts
-from nextscale.pipelines.engine.questions import Span
+from nextscale.pipelines.asking.questions import Span
 from tests.clusters.servers import wait_until
 
 SPANS = [Span(part, 0, 4) for part in range(10)]
@@ -27,16 +28,16 @@ def run_engines(*fates):
         def call(method, *arguments):
             future = Future()
             if fate == "dies" and method != "confirm_start":
-                future.set_exception(asking._WorkerDiedError())
+                future.set_exception(ask_servers._WorkerDiedError())
             elif fate != "has no node":
                 spans.extend(arguments)
-                future.set_result(Report(asking.Counter(), 0, "", frozenset()))
+                future.set_result(Report(ask_servers.Counter(), 0, "", frozenset()))
             return future
 
         return call
 
     operator = Mock(engine="vllm", gpus_per_engine=1)
-    asking._run_spans(Mock(phase=Mock(table="t")), operator, SPANS, 2, start_engine, RunCosts())
+    ask_servers._run_spans(Mock(phase=Mock(table="t")), operator, SPANS, 2, start_engine, RunCosts())
     return answered
 
 

@@ -10,7 +10,7 @@ import pytest
 from nextscale.operators.vlm.answer_watch import MIN_BLOCK, suggest_fix
 from nextscale.operators.vlm.chat_completions import read_completion
 from nextscale.operators.vlm.endpoint import find_error_status
-from nextscale.pipelines.engine import asking
+from nextscale.pipelines.asking import ask_servers
 from nextscale.pipelines.tools.workspace.retry import RetryCounts
 from tests.answers import write_tar
 from tests.chat_server import answer_trial, chat_server, completion
@@ -229,20 +229,20 @@ def test_a_retry_reports_the_recovered_and_the_failing_rows():
 @pytest.mark.parametrize(("settings", "expected"), [({}, 2), ({"concurrency": 8}, 1)])
 def test_workers_are_added_while_the_server_is_idle(monkeypatch, settings, expected):
     added = []
-    add = asking._Workers.add
+    add = ask_servers._Workers.add
 
     def count_and_add(workers, count):
         added.extend(range(count))
         add(workers, count)
 
-    monkeypatch.setattr(asking._Workers, "add", count_and_add)
+    monkeypatch.setattr(ask_servers._Workers, "add", count_and_add)
     for name, value in {
         "SPAN_ROWS": 2,
         "OPEN_SPANS": 1,
         "IDLE_REPORTS": 2,
         "REPORT_S": 0.05,
     }.items():
-        monkeypatch.setattr(asking, name, value)
+        monkeypatch.setattr(ask_servers, name, value)
 
     write_tar("pool/0.tar", range(80))
     with chat_server(lambda request: (200, completion(TEXT))) as url:

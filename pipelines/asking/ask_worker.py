@@ -21,7 +21,7 @@ from nextscale.operators.vlm.answers import PendingAnswers
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import use_answers
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.questions import (
+from nextscale.pipelines.asking.questions import (
     HANDED,
     Span,
     describe_files,

@@ -20,7 +20,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfigError, FailedRowsError, ServerUnavailableError
 from nextscale.operators.vlm import trial
-from nextscale.pipelines.engine import ask_worker
+from nextscale.pipelines.asking import ask_worker
 from nextscale.pipelines.recipes.built_in import PAPER_IMAGES
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources

@@ -23,12 +23,12 @@ from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import NextscaleError, WorkerError
 from nextscale.infra.tables.answer_files import warn_of_damage
 from nextscale.operators.vlm.request import RequestParameters
-from nextscale.pipelines.engine.ask_worker import AskWorker, Report
+from nextscale.pipelines.asking.ask_worker import AskWorker, Report
 from nextscale.pipelines.engine.in_process import hold_crash_marker, start_ray_after_crash
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.progress import Progress, per_second
-from nextscale.pipelines.engine.questions import Span
+from nextscale.pipelines.asking.questions import Span
 from nextscale.pipelines.engine.session import count_workers, start_ray, uses_ray
 
 logger = logging.getLogger(__name__)

@@ -1,0 +1,1 @@
+"""Phases whose operators ask a model: captions, judges and generated images."""
