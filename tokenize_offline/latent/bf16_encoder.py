@@ -88,9 +88,9 @@ def _normalise(norm: nn.GroupNorm, x: _Activations) -> Tensor:
     variances = torch.addcmul(lengths.square() / num_pixels, means, means, value=-1)
 
     # A group's variance is that within its channels plus that between their means.
-    biased_means = (means + x.bias).unflatten(1, groups)
+    biased_means = (means + x.bias).view(num_images, *groups)
     between, group_means = torch.var_mean(biased_means, dim=2, correction=0, keepdim=True)
-    within = variances.unflatten(1, groups).mean(dim=2, keepdim=True).clamp(min=0)
+    within = variances.view_as(biased_means).mean(dim=2, keepdim=True).clamp(min=0)
     scales = norm.weight.view(groups) * (within + between + norm.eps).rsqrt()
     shifts = torch.addcmul(norm.bias.view(groups), x.bias.view(groups) - group_means, scales)
 
