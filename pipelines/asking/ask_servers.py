@@ -24,11 +24,11 @@ from nextscale.infra.errors import NextscaleError, WorkerError
 from nextscale.infra.tables.answer_files import warn_of_damage
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.asking.ask_worker import AskWorker, Report
+from nextscale.pipelines.asking.questions import Span
 from nextscale.pipelines.engine.in_process import hold_crash_marker, start_ray_after_crash
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.progress import Progress, per_second
-from nextscale.pipelines.asking.questions import Span
 from nextscale.pipelines.engine.session import count_workers, start_ray, uses_ray
 
 logger = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ def _list_open_spans(
     job: Job, index: int, row_counts: Mapping[int, int], max_rows: int
 ) -> list[Span]:
     """Divide the rows into spans, and return those that no earlier run has finished."""
-    finished = {path for path, _, _ in job.storage.find(job.asked_root)}
+    finished = {path for path, _, _ in job.storage.find(job.prefetched_root)}
     step = min(SPAN_ROWS, max_rows)
     spans = []
     for part, num_rows in row_counts.items():

@@ -1,4 +1,4 @@
-"""The worker that sends a phase's questions to a server, and stores the answers (see `asking`).
+"""The worker that sends a phase's questions to a server, and stores the answers (`ask_servers`).
 
 Each span of rows has a thread. A few threads at a time prepare and queue their requests. The others
 only wait for their last answers, so a slow answer delays no further request.
@@ -20,15 +20,15 @@ from nextscale.operators.vlm.answerer import Answerer
 from nextscale.operators.vlm.answers import PendingAnswers
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import use_answers
-from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.asking.answer_loader import open_answers
 from nextscale.pipelines.asking.questions import (
     HANDED,
     Span,
-    describe_files,
     prepare_questions,
     read_spans,
     with_answers,
 )
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.reuse import Split, split_part
 from nextscale.pipelines.engine.unit_reader import split_batches
 
@@ -58,7 +58,8 @@ class AskWorker:
         self._operator = replace(operator)  # The copy counts its own unusable answers.
         if job.previous is not None:  # An earlier run has finished with the same settings.
             self._operator.watch.add_usable(job.previous.num_rows - job.previous.num_failed)
-        self._stored = job.open_answers()
+        self._loader = open_answers(job)
+        self._stored = self._loader.stored
         self._answerer = Answerer(self._operator, self._stored)
         self._read_part = lru_cache(CACHED_PARTS)(self._read_rows_and_answers)
 
@@ -120,7 +121,7 @@ class AskWorker:
             self._activity.wait_for(lambda: not self._num_spans)
         with fenced(self._job.fences):
             if isinstance(self._error, FailedRowsError):
-                self._job.storage.remove(self._job.asked_root)  # It has the discarded answers.
+                self._job.storage.remove(self._job.prefetched_root)  # It has the discarded answers.
             self._answerer.close()
         return self.take_report()
 
@@ -160,7 +161,7 @@ class AskWorker:
         self._count_rows(len(rows) - len(last_answers))
         for answer in last_answers:
             answer.add_done_callback(lambda future: self._count_rows(not future.exception()))
-        return describe_files(self._job, loaded)
+        return self._loader.describe_files(loaded)
 
     def _count_rows(self, num_rows: int) -> None:
         with self._activity:

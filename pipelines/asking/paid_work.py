@@ -19,22 +19,23 @@ logger = logging.getLogger(__name__)
 
 
 @contextmanager
-def paying(storage: Storage, phase: PhaseSpec) -> Iterator[None]:
+def paying(storage: Storage, phase: PhaseSpec, answers_in: Storage | None) -> Iterator[None]:
     """Wait for other runs with the same questions about a source, and merge the new files after.
 
     Two copies of a recipe that start together would otherwise both pay for each answer.
+    ``answers_in`` is the workspace with the answers, if ``storage`` is a temporary one.
     """
     if not any(operator.asks_model for operator in phase.operators):
         yield
         return
-    storage = phase.answers_in or storage
+    storage = answers_in or storage
 
     def log_waiting(lease: Lease) -> None:
         logger.info(f"  {phase.table:<28} waiting: the same questions are asked by {lease}")
 
     with ExitStack() as leases:
         # An estimate must not wait for days. All runs sort the names, so none waits in a circle.
-        for name in () if phase.answers_in else sorted(_name_questions(phase)):
+        for name in () if answers_in else sorted(_name_questions(phase)):
             leases.enter_context(hold(storage, ANSWERS, name, log_waiting))
         yield
     _merge_small_files(storage)

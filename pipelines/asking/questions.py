@@ -1,23 +1,24 @@
 """The questions that a phase's operators have for a model, and the files with their answers.
 
-A server is asked before the phase runs (see `asking`). The answers for each *span* of rows are
+A server is asked before the phase runs (see `ask_servers`). The answers for each *span* of rows are
 handed to the phase in a temporary file, so that its many workers need not search the store.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import ANSWERS_COLUMN, FILE_HASH, hash_file
-from nextscale.operators.operator import apply
+from nextscale.infra.schema import ANSWERS_COLUMN, FILE_HASH
+from nextscale.operators.operator import Operator, apply
 from nextscale.operators.vlm.answerer import Asked
 from nextscale.operators.vlm.answers import with_sample_ids
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST, content_digests
-from nextscale.pipelines.engine.stages import operators_for_questions
+from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST
+from nextscale.pipelines.engine.stages import depends_on
 
 FILE_FACTS = pa.schema({CONTENT_DIGEST: pa.uint64(), FILE_HASH: pa.string()})
 """What the phase needs to know about a row's file, so that it need not read it again."""
@@ -35,12 +36,12 @@ class Span(NamedTuple):
     def path(self, job: Job, index: int) -> str:
         """Return the file with the answers for the operators up to ``index``, or their errors."""
         name = f"{_PREFIX}{index:03d}-{self.start:09d}-n{self.num_rows}.pq"
-        return f"{job.asked_folder(self.part)}/{name}"
+        return f"{job.prefetched_folder(self.part)}/{name}"
 
 
 def read_spans(job: Job, part: int) -> pa.Table:
     """Return the rows of a part's finished spans, starting with those of the last operator."""
-    folder = job.asked_folder(part)
+    folder = job.prefetched_folder(part)
     names = [name for name in job.storage.names(folder) if name.startswith(_PREFIX)]
     tables = job.read_units([f"{folder}/{name}" for name in reversed(names)])
     return pa.concat_tables(
@@ -50,33 +51,28 @@ def read_spans(job: Job, part: int) -> pa.Table:
 
 def with_answers(batch: pa.Table, spans: pa.Table) -> pa.Table:
     """Append `ANSWERS_COLUMN` from a result of `read_spans`. A row without a span gets null."""
-    return batch.append_column(ANSWERS_COLUMN, _align(spans, batch)[ANSWERS_COLUMN])
+    return batch.append_column(ANSWERS_COLUMN, align_spans(spans, batch)[ANSWERS_COLUMN])
 
 
-def _align(spans: pa.Table, batch: pa.Table) -> pa.Table:
+def align_spans(spans: pa.Table, batch: pa.Table) -> pa.Table:
+    """Return the row of `read_spans` for each row of a batch, or nulls if it has none."""
     own_rows = spans.filter(pc.is_in(spans["sample_id"], batch["sample_id"].combine_chunks()))
     return own_rows.take(pc.index_in(batch["sample_id"], own_rows["sample_id"].combine_chunks()))
 
 
-def describe_files(job: Job, loaded: pa.Table) -> pa.Table:
-    """Return the `FILE_FACTS` of loaded rows, or nulls if the phase reads their files anyway."""
-    if job.phase.load_answered is None:
-        return pa.Table.from_pylist([{}] * len(loaded), FILE_FACTS)
-    hashes = [hash_file(data) if data else None for data in loaded["bytes"].to_pylist()]
-    return pa.table([content_digests(loaded, job.read_columns(loaded)), hashes], FILE_FACTS)
-
-
-def load_answered(job: Job, rows: pa.Table, spans: pa.Table) -> pa.Table | None:
-    """Load rows with their `FILE_FACTS` instead of their files, or return None if one is needed."""
-    facts = _align(spans, rows)
-    if job.phase.load_answered is None or facts[FILE_HASH].null_count:
-        return None
-    loaded = job.phase.load_answered(job.storage, rows)
-    if loaded is None:
-        return None
-    for name in FILE_FACTS.names:
-        loaded = loaded.append_column(name, facts[name])
-    return loaded
+def operators_for_questions(operators: Sequence[Operator], index: int) -> tuple[Operator, ...]:
+    """Return the earlier operators whose results ``operators[index]`` needs to ask its model."""
+    asking = operators[index]
+    if isinstance(asking, RequestParameters):
+        # The encoder only runs for the comparison of the answers with the images.
+        asking = replace(asking, caption_encoder=None)
+    reads = set(asking.reads) - {"error"}
+    needed: list[Operator] = []
+    for operator in reversed(operators[:index]):
+        if depends_on(reads, [operator]):
+            needed.insert(0, operator)
+            reads |= set(operator.reads) - {"error"}
+    return tuple(needed)
 
 
 def prepare_questions(job: Job, index: int, loaded: pa.Table) -> pa.Table:

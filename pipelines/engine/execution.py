@@ -3,8 +3,7 @@
 Part k of the input becomes part k of the table. Parts that are up to date keep their files. The
 others reuse the rows whose inputs are unchanged (`reuse`). The remaining rows are cut into
 `units`, which run in this process (`in_process`) or on Ray (`on_ray`). Only the place
-where `UnitWorker` runs differs: units, resuming, costs and records are shared. If an operator asks
-a server, all its answers are fetched first (`asking`).
+where `UnitWorker` runs differs: units, resuming, costs and records are shared.
 
 A part with one unit is written by its worker. When all units of a larger part are committed, the
 part is compacted: its rows are sorted by id and combined into one file. The completion record is
@@ -34,7 +33,6 @@ from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import part_tasks
-from nextscale.pipelines.asking.ask_servers import ask_servers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.failed_rows import Failures, check_new_parts, discard_failed_part
 from nextscale.pipelines.engine.in_process import (
@@ -43,14 +41,14 @@ from nextscale.pipelines.engine.in_process import (
     start_ray_after_crash,
 )
 from nextscale.pipelines.engine.job import Job, is_finished, make_job
+from nextscale.pipelines.engine.loader import Prefetcher
 from nextscale.pipelines.engine.one_pass import (
     charge_followers,
     choose_followers,
     join_other_sources,
 )
-from nextscale.pipelines.asking.paid_work import paying
 from nextscale.pipelines.engine.part_tasks import FinishedPart
-from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
+from nextscale.pipelines.engine.phase_spec import InputWithResults, PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
@@ -107,7 +105,7 @@ def run_phase(
         job = make_job(storage, phase, retry)
         if uses_ray():
             job = with_unit_inputs(job)
-        with paying(storage, phase), closing(SideTasks(job)) as side_tasks:
+        with closing(SideTasks(job)) as side_tasks:
             parts, pool = _update_parts(job, side_tasks, costs, other_sources)
     except BaseException:  # This includes Ctrl-C.
         costs.add_amounts(take_used())  # Count what an unfinished `prepare` has used.
@@ -192,9 +190,11 @@ def _update_parts(
             parts[number] = job.keep(number)
         else:
             to_compute[number] = num_rows
-    if any(operator.asks_server for operator in job.phase.operators):
-        side_tasks.close()  # Its actors would keep their nodes running while servers answer.
-        ask_servers(job, to_compute, costs)
+    has_prefetched = False
+    if isinstance(job.phase, Prefetcher) and job.phase.has_prefetch:
+        side_tasks.close()  # Its actors would keep their nodes running meanwhile.
+        job.phase.prefetch(job, to_compute, costs)
+        has_prefetched = True
     # Choosing the pool may start a GPU node, so it waits until there is work for one.
     pool = replace(job.phase.pool, num_gpus=0)
     if _needs_network(job, side_tasks, [number for number, rows in to_compute.items() if rows]):
@@ -221,8 +221,8 @@ def _update_parts(
         raise
 
     side_tasks.map(part_tasks.remove_precomputed, list(filter(job.precomputed_folders, parts)))
-    if any(operator.asks_server for operator in job.phase.operators):
-        job.storage.remove(job.asked_root)
+    if has_prefetched:
+        job.storage.remove(job.prefetched_root)
 
     # Each new part replaces the stored part, unless their content hashes (`version`) are equal.
     for number, (part, num_retried, num_recovered, num_precomputed) in finished.items():
@@ -246,7 +246,7 @@ def _count_rows(job: Job, side_tasks: SideTasks, outdated: list[int]) -> dict[in
 
 def _needs_network(job: Job, side_tasks: SideTasks, parts: list[int]) -> bool:
     """Return whether computing these parts may run a network."""
-    if job.phase.needs_network is None:
+    if job.phase.pool.num_gpus == 0 or not isinstance(job.phase.input, InputWithResults):
         return bool(parts)
     # In most runs, the first part already answers the question.
     groups = (parts[:1], parts[1:])

@@ -117,7 +117,11 @@ def discard_failed_part(job: Job, number: int) -> None:
         if is_sound and all(count >= min_values for count in failures.num_values.values()):
             return
         job.remove_unlisted([path])
-    for folder in (job.units(number), job.asked_folder(number), *job.precomputed_folders(number)):
+    for folder in (
+        job.units(number),
+        job.prefetched_folder(number),
+        *job.precomputed_folders(number),
+    ):
         job.storage.remove(folder)
 
 

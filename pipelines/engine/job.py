@@ -31,7 +31,6 @@ from nextscale.infra.tables.records import (
     load_variants,
     load_versions,
 )
-from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Pool, Retry
 from nextscale.pipelines.engine.row_inputs import (
@@ -242,20 +241,14 @@ class Job:
         """Return the file for the unit of part ``number`` that begins at row ``start``."""
         return f"{self.units(number)}/{start:09d}-n{num_rows}{SUFFIX}"
 
-    def open_answers(self) -> StoredAnswers:
-        """Return the workspace's answers of models. Keep the result, because it caches indexes."""
-        if self.phase.answers_in is not None:
-            return StoredAnswers(self.phase.answers_in)
-        return StoredAnswers(self.storage, self.phase.table)
-
     @property
-    def asked_root(self) -> str:
-        """The temporary folder in which `asking` hands the answers of a server to the phase."""
+    def prefetched_root(self) -> str:
+        """The temporary folder in which a `Prefetcher` hands its results to the units."""
         return f"{self.phase.table}/_units/asked"
 
-    def asked_folder(self, number: int) -> str:
-        """Return the folder in `asked_root` for the rows that a part has to compute now."""
-        return f"{self.asked_root}/{self.units(number).rpartition('/')[2]}"
+    def prefetched_folder(self, number: int) -> str:
+        """Return the folder in `prefetched_root` for the rows that a part has to compute now."""
+        return f"{self.prefetched_root}/{self.units(number).rpartition('/')[2]}"
 
     def old_rows(self, parts: Iterable[int]) -> pa.Table:
         """Return the key, error, digests and location of each row in the given previous parts."""

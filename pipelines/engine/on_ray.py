@@ -42,12 +42,12 @@ from nextscale.infra.tables.names import stage_of
 from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
-from nextscale.pipelines.engine.dataflow import without_deprecation
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.paged import Paged
 from nextscale.pipelines.engine.pool import unit_amounts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
+from nextscale.pipelines.engine.ray_stages import RayStage, map_stages
 from nextscale.pipelines.engine.sizing import SizedPool, sum_model_gb
 from nextscale.pipelines.engine.unit_types import Summary, Unit, to_block
 from nextscale.pipelines.engine.workers import MAX_TASK_S, Work
@@ -200,12 +200,13 @@ def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: list[Unit]) -> r
     retries = MAX_WATCHED_RETRIES if units[0]["is_watched"] else MAX_RETRIES
     dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
     if not pool.num_gpus:
-        return _map_tasks(dataset, _run_units, job, sized, _limit(pool.workers, num_tasks), retries)
+        max_workers = _limit(pool.workers, num_tasks)
+        return map_stages(dataset, _in_tasks(_run_units, job, sized, max_workers, retries))
     # GPU workers are actors, which keep their models loaded between calls.
     options = {"num_cpus": 0, "num_gpus": pool.num_gpus}
     options["batch_size"] = len(units) // num_tasks  # With GPUs, Ray requires a batch size.
     counts = _count_actors(sized, pool.workers, num_tasks)
-    return _map_actors(dataset, _run_units, job, counts, retries, **options)
+    return map_stages(dataset, _in_actors(_run_units, job, counts, retries, **options))
 
 
 def _staged_dataset(
@@ -219,15 +220,14 @@ def _staged_dataset(
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=num_blocks)
     # A repeated task must return as many blocks as before, so its output is never divided.
     dataset.context.target_max_block_size = None
-    dataset = _map_tasks(
-        dataset, _prepare_units, job, sized, _limit(sized.pool.cpu_workers, num_blocks), MAX_RETRIES
-    )
+    max_workers = _limit(sized.pool.cpu_workers, num_blocks)
+    prepare = _in_tasks(_prepare_units, job, sized, max_workers, MAX_RETRIES)
 
     units_per_batch = _units_per_batch(sized, units)
     options: dict[str, Any] = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus}
     options["batch_size"] = units_per_batch
     counts = _count_actors(sized, sized.pool.workers, num_blocks)
-    dataset = _map_actors(dataset, _infer_units, job, counts, MAX_RETRIES, **options)
+    infer = _in_actors(_infer_units, job, counts, MAX_RETRIES, **options)
 
     # The last stage uses actors, because Ray Data would keep some CPUs idle for tasks.
     max_writers = max(sized.workers, sized.cpu_workers // CPU_WORKERS_PER_WRITER)
@@ -238,7 +238,8 @@ def _staged_dataset(
     driver_node, _ = _session_id()
     if may_grow() and driver_node not in dict(list_cpu_nodes()):
         options["label_selector"] = {"ray.io/node-id": f"!{driver_node}"}  # It needs its memory.
-    return _map_actors(dataset, _finish_units, job, counts, MAX_RETRIES, **options)
+    finish = _in_actors(_finish_units, job, counts, MAX_RETRIES, **options)
+    return map_stages(dataset, prepare, infer, finish)
 
 
 def _units_per_block(sized: SizedPool, units: list[Unit]) -> int:
@@ -278,69 +279,42 @@ def _count_actors(sized: SizedPool, limit: int | None, num_tasks: int) -> tuple[
     return 1, maximum, min(sized.workers, maximum)
 
 
-def _map_tasks(
-    dataset: ray.data.Dataset,
+def _in_tasks(
     work: Callable[..., pa.Table],
     job: list[ray.ObjectRef],
     sized: SizedPool,
     max_workers: int | None,
     max_retries: int,
-) -> ray.data.Dataset:
-    """Add a stage that calls ``work(units, job)`` in Ray tasks on CPUs.
-
-    Unlike actors, the tasks of all phases share their processes, which import torch only once.
-    """
-    with without_deprecation():
-        return dataset.map_batches(
-            work,
-            fn_args=(job,),
-            compute=ray.data.TaskPoolStrategy(size=max_workers),
-            num_cpus=sized.pool.num_cpus,
-            memory=sized.memory_bytes or None,
-            max_retries=max_retries,
-            batch_format="pyarrow",
-            batch_size=None,  # Pass all units at once, because each batch costs milliseconds.
-        )
+) -> RayStage:
+    """Return a stage that calls ``work(units, job)`` in Ray tasks on CPUs."""
+    options = {
+        "compute": ray.data.TaskPoolStrategy(size=max_workers),
+        "num_cpus": sized.pool.num_cpus,
+        "memory": sized.memory_bytes or None,
+        "max_retries": max_retries,
+        "batch_size": None,  # Pass all units at once, because each batch costs milliseconds.
+    }
+    return RayStage(work.__name__, work, job, options)
 
 
-def _map_actors(
-    dataset: ray.data.Dataset,
+def _in_actors(
     work: Callable[..., pa.Table],
     job: list[ray.ObjectRef],
     counts: tuple[int, int, int],
     max_retries: int,
     **options: Any,
-) -> ray.data.Dataset:
-    """Add a stage that calls ``work(units, job)`` in a pool of Ray actors.
+) -> RayStage:
+    """Return a stage that calls ``work(units, job)`` in a pool of Ray actors.
 
-    GPU stages need actors, because Ray ends the process of a GPU task after each call, which would
-    reload the weights. ``counts`` has the minimum, maximum and initial number of actors.
-    Ray Data restarts an actor any number of times, so any number of rows may crash it.
+    ``counts`` has the minimum, maximum and initial number of actors. Ray Data restarts an actor any
+    number of times, so any number of rows may crash it.
     """
     min_size, max_size, initial_size = counts
     pool = ray.data.ActorPoolStrategy(
         min_size=min_size, max_size=max_size, initial_size=initial_size
     )
-    with without_deprecation():
-        return dataset.map_batches(
-            Actor,
-            fn_constructor_args=(work, job),
-            compute=pool,
-            max_task_retries=max_retries,
-            batch_format="pyarrow",
-            **options,
-        )
-
-
-class Actor:
-    """An actor that does one kind of work for the units of a `Job`."""
-
-    def __init__(self, work: Callable[..., pa.Table], job: list[ray.ObjectRef]) -> None:
-        self.work = work
-        self.job = job
-
-    def __call__(self, units: pa.Table) -> pa.Table:
-        return self.work(units, self.job)
+    options |= {"compute": pool, "max_task_retries": max_retries}
+    return RayStage(work.__name__, work, job, options, uses_actors=True)
 
 
 @contextmanager

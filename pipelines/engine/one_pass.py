@@ -32,7 +32,9 @@ from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST, content_digest
 from nextscale.pipelines.engine.stages import split_stages
 
 
-def choose_followers(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> PhaseSpec:
+def choose_followers[PhaseT: PhaseSpec](
+    storage: Storage, phase: PhaseT, retry: Retry | None = None
+) -> PhaseT:
     """Return the phase with only the followers that can join its pass, and with a pool for all."""
     if retry is not None or not phase.followers or _needs_own_pass(phase):
         return replace(phase, followers=())

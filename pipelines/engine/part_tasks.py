@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.engine.phase_spec import InputWithResults
 from nextscale.pipelines.engine.pool import count_failed
 from nextscale.pipelines.engine.reuse import (
     Split,
@@ -51,7 +52,8 @@ def count(job: Job, part: int) -> int | None:
 
 
 def needs_network(job: Job, part: int) -> bool:
-    return job.phase.needs_network is None or job.phase.needs_network(job.storage, part)
+    rows = job.phase.input
+    return not isinstance(rows, InputWithResults) or rows.needs_network(job.storage, part)
 
 
 def describe_part(job: Job, part: int) -> FinishedPart:

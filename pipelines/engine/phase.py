@@ -1,11 +1,10 @@
 """A table that operators compute."""
 
 from dataclasses import dataclass, replace
+from typing import Self
 
-from nextscale.infra.failures import NEARLY_ALL
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -20,19 +19,10 @@ class Phase(PhaseSpec, Table):
         """Run the operators on the outdated rows, and return the table's new record."""
         return run_phase(storage, self, retry, costs)
 
-    def with_max_failed(self, of_recipe: float) -> "Phase":
-        """Return the phase with one limit for its failed rows and answers.
-
-        An operator's limit precedes the pool's limit, which precedes ``of_recipe``.
-        """
-        askers = [item for item in self.operators if isinstance(item, RequestParameters)]
-        limits = (*(asker.max_failed for asker in askers), self.pool.max_failed, of_recipe)
-        limit = next(limit for limit in limits if limit is not None)
-        operators = tuple(
-            replace(item, max_failed=limit) if item in askers and limit != NEARLY_ALL else item
-            for item in self.operators
-        )
-        return replace(self, operators=operators, max_failed=limit)
+    def with_max_failed(self, of_recipe: float) -> Self:
+        """Return the phase with a limit for its failed rows. That of its pool comes first."""
+        limit = of_recipe if self.pool.max_failed is None else self.pool.max_failed
+        return replace(self, max_failed=limit)
 
     def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
         """Return whether a retry is requested and the stored table has failed rows."""

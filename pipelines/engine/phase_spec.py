@@ -7,12 +7,12 @@ parameters. A part's fingerprint adds the row filter and the versions of the par
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import OPTIONAL_INPUTS, digest
+from nextscale.infra.schema import OPTIONAL_INPUTS, PREVIOUS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import ALL_ROWS, RowFilter, TableRecord
@@ -69,6 +69,14 @@ class Input(Protocol):
         """Return these rows, which are from one source, with everything that operators read."""
 
 
+@runtime_checkable
+class InputWithResults(Protocol):
+    """An `Input` whose rows may already have the results of the operators' networks."""
+
+    def needs_network(self, storage: Storage, part: int) -> bool:
+        """Return whether a row of a part lacks them. If no part does, no GPU is reserved."""
+
+
 @dataclass(frozen=True)
 class Follower:
     """A later phase that loads the same media, and has the earlier phase among its inputs."""
@@ -98,21 +106,18 @@ class PhaseSpec:
     # A hook that allows workers to write duplicate ids. It receives the new and the previous record
     # before the table is saved, and returns a record whose ids are unique.
     assign_ids: Callable[[Storage, TableRecord, TableRecord | None], TableRecord] | None = None
-    # Whether operators receive the outdated version of each row in the column `PREVIOUS`.
-    reads_previous: bool = False
     # Later phases whose rows may be computed from the same decoded media (see `one_pass`).
     followers: tuple[Follower, ...] = ()
     # The same phase for later sources, whose units may use the same GPU workers (see `one_pass`).
     other_sources: tuple["PhaseSpec", ...] = ()
     # The default size of a unit on GPUs, if the networks' inputs are larger than two small images.
     gpu_unit_rows: int | None = None
-    # Returns whether a part needs its operators' networks. If none does, no GPU is reserved.
-    needs_network: Callable[[Storage, int], bool] | None = None
-    # Loads rows that a server has answered without reading their files again, or returns None.
-    load_answered: Callable[[Storage, pa.Table], pa.Table | None] | None = None
-    # The workspace with the answers of models, if the table is in a temporary one.
-    answers_in: Storage | None = None
     max_failed: float = 1.0  # A larger fraction of failed rows stops it (see `failed_rows`).
+
+    @property
+    def reads_previous(self) -> bool:
+        """Whether its input asks for the outdated version of each row, as the column `PREVIOUS`."""
+        return PREVIOUS in self.input.columns
 
     @property
     def streams_videos(self) -> bool:

@@ -10,7 +10,7 @@ order, so that the bytes of a table do not depend on the stages.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -26,7 +26,6 @@ from nextscale.operators.operator import (
     postprocess,
     preprocess,
 )
-from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.operator_times import measure
 from nextscale.pipelines.engine.phase_spec import TRANSIENT
 from nextscale.pipelines.engine.zero_copy import from_column, to_column
@@ -168,7 +167,7 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
     later: list[Operator] = []
     for operator in _separate_postprocessing(operators):
         keeps_position = bool(later) and _is_opaque(operator)
-        if _may_use_gpu(operator) or keeps_position or _depends_on(operator.reads, later):
+        if _may_use_gpu(operator) or keeps_position or depends_on(operator.reads, later):
             later.append(operator)
         else:
             before.append(operator)
@@ -178,7 +177,7 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
     after: list[Operator] = []
     for operator in reversed(later):
         is_needed = any(
-            _is_opaque(other) or _depends_on(other.reads, [operator]) for other in device
+            _is_opaque(other) or depends_on(other.reads, [operator]) for other in device
         )
         # Decoded media are too large to send to a further stage.
         keeps_media = bool(device) and not set(TRANSIENT).isdisjoint(operator.reads)
@@ -187,25 +186,10 @@ def split_stages(operators: Sequence[Operator], account: str = "") -> Stages:
 
     preprocessed = []
     for number, operator in enumerate(device):
-        has_inputs_early = not _depends_on(operator.preprocess_reads, device[:number])
+        has_inputs_early = not depends_on(operator.preprocess_reads, device[:number])
         if _may_use_gpu(operator) and operator.is_divided and has_inputs_early:
             preprocessed.append(number)
     return Stages(tuple(before), tuple(device), tuple(after), tuple(preprocessed), account)
-
-
-def operators_for_questions(operators: Sequence[Operator], index: int) -> tuple[Operator, ...]:
-    """Return the earlier operators whose results ``operators[index]`` needs to ask its model."""
-    asking = operators[index]
-    if isinstance(asking, RequestParameters):
-        # The encoder only runs for the comparison of the answers with the images.
-        asking = replace(asking, caption_encoder=None)
-    reads = set(asking.reads) - {"error"}
-    needed: list[Operator] = []
-    for operator in reversed(operators[:index]):
-        if _depends_on(reads, [operator]):
-            needed.insert(0, operator)
-            reads |= set(operator.reads) - {"error"}
-    return tuple(needed)
 
 
 def _may_use_gpu(operator: Operator) -> bool:
@@ -217,7 +201,7 @@ def _is_opaque(operator: Operator) -> bool:
     return is_custom(operator) and not isinstance(operator, ImageModel)
 
 
-def _depends_on(reads: Iterable[str], operators: Sequence[Operator]) -> bool:
+def depends_on(reads: Iterable[str], operators: Sequence[Operator]) -> bool:
     """Return whether reading some columns must wait for the operators.
 
     Nothing moves across an operator that may change columns which it does not declare.

@@ -15,7 +15,7 @@ from nextscale.infra.schema import ERROR_TYPE, FILE_HASH, PREVIOUS
 from nextscale.infra.tables.accounting import USED
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.asking.questions import load_answered, read_spans, with_answers
+from nextscale.pipelines.engine.loader import open_loader
 from nextscale.pipelines.engine.reuse import (
     OLD,
     PreviousRows,
@@ -50,9 +50,9 @@ class UnitReader:
     def __init__(self, job: Job, watch: Watch) -> None:
         self.job = job
         self.watch = watch
-        # These cache the latest part's stored rows and answers of servers, each with its number.
+        self.loader = open_loader(job)
+        # This caches the latest part's stored rows, with its number.
         self.previous: tuple[int, PreviousRows] | None = None
-        self.spans: tuple[int, pa.Table] | None = None
 
     def read(self, unit: Unit) -> Iterator[Batch]:
         """Yield the batches of a unit. The caller must compute each before it takes the next."""
@@ -63,27 +63,8 @@ class UnitReader:
         for rows, loaded in self._load(unit, unit_rows):
             reused, changed = self._find_changed(part, rows, loaded)
             if len(changed):
-                changed = self._with_answers(part, changed)
+                changed = self.loader.complete(part, changed)
             yield Batch(len(rows), reused, changed)
-
-    def _with_answers(self, part: int, batch: pa.Table) -> pa.Table:
-        """Add the answers that servers have given before the phase."""
-        if not any(operator.asks_server for operator in self.job.phase.operators):
-            return batch
-        return with_answers(batch, self._read_spans(part))
-
-    def _read_spans(self, part: int) -> pa.Table:
-        """Return `read_spans`. The last part is cached."""
-        if self.spans is None or self.spans[0] != part:
-            self.spans = part, read_spans(self.job, part)
-        return self.spans[1]
-
-    def _load_batch(self, part: int, rows: pa.Table) -> pa.Table:
-        """Add the media to some rows, unless only the questions to a server have needed them."""
-        loaded = None
-        if self.job.phase.load_answered is not None:
-            loaded = load_answered(self.job, rows, self._read_spans(part))
-        return self.job.phase.input.load(self.job.storage, rows) if loaded is None else loaded
 
     def _previous_rows(self, part: int) -> PreviousRows:
         """Return a part's rows to compute and their previous values. The last part is cached."""
@@ -106,7 +87,7 @@ class UnitReader:
 
         # The content digest covers the media, while the input digest only covers the row and its
         # file's size and date. `OLD` is the index of the row's stored result, or null.
-        if FILE_HASH in loaded.column_names:  # The files were hashed for their questions.
+        if FILE_HASH in loaded.column_names:  # The loader has hashes instead of the files.
             new_digests = loaded[CONTENT_DIGEST]
         else:
             new_digests = content_digests(loaded, self.job.read_columns(loaded))
@@ -133,7 +114,7 @@ class UnitReader:
 
         From a remote store, the next batch is prefetched in a thread.
         """
-        load = partial(self._load_batch, unit["part"])
+        load = partial(self.loader.load, unit["part"])
         if not len(unit_rows):
             return
         batches = split_batches(unit_rows, unit["batch_rows"])

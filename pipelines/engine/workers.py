@@ -25,7 +25,6 @@ from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, USES, take_used
-from nextscale.operators.vlm.stored_answers import use_answers
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.one_pass import FollowerWorker
 from nextscale.pipelines.engine.operator_times import MEASURED
@@ -93,7 +92,6 @@ class UnitWorker:
         self.followers = list(map(FollowerWorker, job.phase.followers, job.followers, strict=True))
         self.num_batches = 0
         self._idle_since_s: float | None = None
-        self.answers = job.open_answers()
         self.reader = UnitReader(job, watch)
 
         limit_batch_rows(sys.maxsize)  # An earlier phase may have lowered the limit.
@@ -337,7 +335,7 @@ class UnitWorker:
         while num_done < len(batch):
             rows = batch.slice(num_done, max_batch_rows())
             try:
-                with use_answers(self.answers):
+                with self.reader.loader.operator_context():
                     tables.append(run(rows))
                 num_done += len(rows)
                 continue

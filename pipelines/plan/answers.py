@@ -22,8 +22,9 @@ from nextscale.operators.vlm.stored_answers import (
     use_answers,
     without_discarded,
 )
-from nextscale.pipelines.engine.job import Job
+from nextscale.pipelines.asking.answer_loader import open_answers
 from nextscale.pipelines.asking.questions import list_questions
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.plan.sampled_rows import load_batches, sample_rows
 
 
@@ -44,7 +45,7 @@ def count_replaced_answers(job: Job, record: TableRecord | None) -> tuple[int, s
     if record and not any(map(_has_asked, load_operators(job.storage, record))):
         record = None
     sample = sample_rows(job)
-    answers = job.open_answers()
+    answers = open_answers(job).stored
     # With other settings, this job still knows which of the stored parts has a sample.
     earlier_job = Job(job.storage, job.phase, record)
     incomplete: list[_Incomplete] = []

@@ -20,7 +20,7 @@ from nextscale.operators.vlm.client import HOW_TO_CONTINUE
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import StoredAnswers
 from nextscale.pipelines.asking.ask_servers import require_engines
-from nextscale.pipelines.engine.stages import operators_for_questions
+from nextscale.pipelines.asking.questions import operators_for_questions
 
 if TYPE_CHECKING:
     from ray.data import Dataset

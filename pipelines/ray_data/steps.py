@@ -39,6 +39,7 @@ from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
 from nextscale.pipelines.checks.endpoints import find_client, try_client, try_other_nodes
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
 from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.ray_stages import RayStage, map_stages
 from nextscale.pipelines.engine.stages import Stages, split_stages
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.ray_data.asking import map_questions
@@ -305,16 +306,17 @@ def map_step(
                 dataset, step.name, step.to_rows, step.operators, index, step.workspace
             )
 
-    batches: dict[str, Any] = {"batch_format": "pyarrow", "batch_size": batch_rows}
+    batches = {"batch_size": batch_rows}
     if not options.get("num_gpus"):
-        return dataset.map_batches(_as_task(step.name, step, Step.run), **batches, **options)
+        return map_stages(dataset, _on_cpus(step.name, step, Step.run, {**batches, **options}))
     if not step.stages.device:
         raise ConfigError(f"{step.name}: none of its operators uses a GPU: remove `num_gpus`")
-
-    dataset = dataset.map_batches(_as_task(f"{step.name}.prepare", step, Step.prepare), **batches)
-    actor = type(step.name, (_GpuActor,), {})  # Ray's dashboard shows the name of the class.
-    dataset = dataset.map_batches(actor, fn_constructor_args=(step,), **batches, **options)
-    return dataset.map_batches(_as_task(f"{step.name}.finish", step, Step.finish), **batches)
+    return map_stages(
+        dataset,
+        _on_cpus(f"{step.name}.prepare", step, Step.prepare, batches),
+        RayStage(step.name, _infer, step, {**batches, **options}),
+        _on_cpus(f"{step.name}.finish", step, Step.finish, batches),
+    )
 
 
 def _check_options(step: Step, batch_rows: int, options: Mapping[str, Any]) -> None:
@@ -372,31 +374,24 @@ def _warn_in_first_call(token: uuid.UUID, function: str, check: Callable[[], str
         logger.warning(f"warning: {problem}")
 
 
-class _GpuActor:
-    """Runs a step's networks, because Ray ends the process of a GPU task after each call."""
-
-    def __init__(self, step: Step) -> None:
-        self.step = step
-
-    def __call__(self, rows: pa.Table) -> pa.Table:
-        with use_answers(self.step.answers):
-            return self.step.stages.infer(rows)
+def _infer(rows: pa.Table, step: Step) -> pa.Table:
+    with use_answers(step.answers):
+        return step.stages.infer(rows)
 
 
-def _as_task(
-    name: str, step: Step, method: Callable[[Step, pa.Table], pa.Table]
-) -> Callable[[Any], pa.Table]:
-    """Return a function that calls a method of the step, and that Ray's dashboard shows by name."""
+def _on_cpus(
+    name: str, step: Step, method: Callable[[Step, pa.Table], pa.Table], options: Mapping[str, Any]
+) -> RayStage:
+    """Return a stage that calls a method of the step."""
 
-    def task(batch: pa.Table) -> pa.Table:
-        loaded_step = _first_copy(step)
-        with use_answers(loaded_step.answers):
-            rows = method(loaded_step, batch)
-        _warn_in_first_call(step.token, name, partial(check_errors, step.name, batch, rows))
+    def work(batch: pa.Table, sent_step: Step) -> pa.Table:
+        loaded = _first_copy(sent_step)
+        with use_answers(loaded.answers):
+            rows = method(loaded, batch)
+        _warn_in_first_call(loaded.token, name, partial(check_errors, loaded.name, batch, rows))
         return rows
 
-    task.__name__ = name
-    return task
+    return RayStage(name, work, step, options)
 
 
 @lru_cache(maxsize=8)

@@ -73,9 +73,7 @@ def with_known(storage: Storage, phase: Phase, *others: TableRecord) -> Phase:
         for table in sorted(filter(Tables.DOCUMENTS.includes, tables))
         for record in load_versions(storage, table).values()
     ]
-    known = DocumentInput(documents, find_known(stored, results))
-    needs_network = known.needs_network if phase.pool.num_gpus != 0 else None
-    return replace(phase, input=known, needs_network=needs_network)
+    return replace(phase, input=DocumentInput(documents, find_known(stored, results)))
 
 
 def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:

@@ -11,13 +11,14 @@ from dataclasses import dataclass, replace
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import SAMPLES
+from nextscale.infra.schema import PREVIOUS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.web.download_images import is_url
+from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.archives import split_archives
@@ -33,6 +34,11 @@ CHECKED_ROWS = 20  # This many rows of each source are searched for URLs.
 @dataclass(frozen=True)
 class LinkInput(SampleInput):
     """A phase input with the samples whose images have not been downloaded yet."""
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        # A row that has moved or has new metadata keeps its images.
+        return (*super().columns, PREVIOUS)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples in the random order of their ids, to spread load over hosts."""
@@ -58,7 +64,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
     if isinstance(operator, GenerateImages):
         others = tuple(other.name for other in recipe.sources if other.name != source.name)
         operator = replace(operator, has_key_column=bool(source.key_column), other_sources=others)
-    return Phase(
+    return AskingPhase(
         table=Tables.SAMPLES.of(source.name),
         key="sample_id",
         schema=pa.schema([*SAMPLES, *operator.writes]),
@@ -69,7 +75,6 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
         pool=replace(section.pool, batch_rows=section.pool.max_unit_rows),
         inputs=(links,),
         metadata=links.metadata | {"downloads": True},
-        reads_previous=True,  # A row that has moved or has new metadata keeps its images.
     )
 
 

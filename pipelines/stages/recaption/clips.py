@@ -21,6 +21,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.columns import without_pack_limits
 from nextscale.operators.video.clip_document import TASK
 from nextscale.operators.vlm.transitions import TRANSITIONS
+from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
@@ -209,7 +210,7 @@ def transition_phase(
         contents=ScoreColumns(groups=contents) if identifies_videos else None,
         crop_bars=recipe.clips.probe.crop_bars,
     )
-    return Phase(
+    return AskingPhase(
         table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
         schema=CLIP_CAPTIONS,

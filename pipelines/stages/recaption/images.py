@@ -20,6 +20,7 @@ from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.decisions.columns import (
     EMBEDDING,
     SAMPLE_COLUMNS,
@@ -114,7 +115,7 @@ def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)
 
-    phase = Phase(
+    phase = AskingPhase(
         table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
         schema=caption_schema(scorers),
@@ -179,8 +180,8 @@ def _scores_in(recipe: ImageRecipe, conditions: Sequence[str]) -> list[str]:
 
 
 def _use_stored_embeddings(
-    recipe: ImageRecipe, curated: Curated, phase: Phase, kept: KeptInput, probe: Probe
-) -> Phase:
+    recipe: ImageRecipe, curated: Curated, phase: AskingPhase, kept: KeptInput, probe: Probe
+) -> AskingPhase:
     """Let the caption phase read its encoder's features, if a score group has stored them."""
     stored_columns = {name for group in recipe.scores for name in recipe.stored_features(group)}
     encoders = encoders_of(phase.operators)

@@ -19,10 +19,11 @@ from nextscale.operators.vlm.answerer import find_histories
 from nextscale.operators.vlm.answers import failure
 from nextscale.operators.vlm.caption_style import GIVEN
 from nextscale.operators.vlm.stored_answers import select_answers
+from nextscale.pipelines.asking.answer_loader import open_answers
+from nextscale.pipelines.asking.questions import list_questions
 from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING
-from nextscale.pipelines.asking.questions import list_questions
 from nextscale.pipelines.engine.row_inputs import read_row_inputs, write_row_inputs
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_reader import split_batches
@@ -97,7 +98,7 @@ def _discard_in_parts(job: Job, numbers: list[int]) -> None:
     """Discard the stored answers from which some parts of the phase have their bad texts."""
     assert job.previous is not None
     [index] = [index for index, operator in enumerate(job.phase.operators) if operator.asks_model]
-    stored = job.open_answers()
+    stored = open_answers(job).stored
     for number in numbers:
         bad_texts: dict[str | None, set[str]] = {}
         for old in job.old_parts(number):

@@ -8,10 +8,10 @@ import pytest
 
 from nextscale.infra.errors import WorkerError
 from nextscale.pipelines.asking import ask_servers
-from nextscale.pipelines.engine import side_tasks
 from nextscale.pipelines.asking.ask_worker import Report
-from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.asking.questions import Span
+from nextscale.pipelines.engine import side_tasks
+from nextscale.pipelines.engine.pool import RunCosts
 from tests.clusters.servers import wait_until
 
 SPANS = [Span(part, 0, 4) for part in range(10)]
@@ -37,7 +37,9 @@ def run_engines(*fates):
         return call
 
     operator = Mock(engine="vllm", gpus_per_engine=1)
-    ask_servers._run_spans(Mock(phase=Mock(table="t")), operator, SPANS, 2, start_engine, RunCosts())
+    ask_servers._run_spans(
+        Mock(phase=Mock(table="t")), operator, SPANS, 2, start_engine, RunCosts()
+    )
     return answered
 
 

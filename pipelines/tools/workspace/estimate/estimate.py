@@ -31,8 +31,8 @@ from nextscale.infra.tables.migrations.upgrade import upgrade_workspace
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.request import RequestParameters
+from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.engine import session
-from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.one_pass import choose_followers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -281,7 +281,7 @@ def _run_sample(recipe: Recipe, sample: Sample, answers_in: Storage) -> list[Pha
 
     def run(storage: Storage, phase: Table) -> TableRecord:
         """Compute a table for the sample, and record its estimate."""
-        if isinstance(phase, Phase):
+        if isinstance(phase, AskingPhase):
             phase = replace(phase, answers_in=answers_in)
         kind, name, _ = parse_table(phase.table)
         is_index = any(
@@ -309,11 +309,11 @@ def _run_sample(recipe: Recipe, sample: Sample, answers_in: Storage) -> list[Pha
             add_estimate(scaled, requests, rows=tokenized.kept)
         elif any(phase.table in earlier.followers for earlier in phases):
             # An earlier phase has read the media and computed the rows.
-            assert isinstance(phase, PhaseSpec)
-            record = run_phase(storage, replace(phase, followers=(), other_sources=()))
+            assert isinstance(phase, Phase)
+            record = replace(phase, followers=(), other_sources=()).update(storage, None, None)
             scaled = scale_table(storage, record, sample)
             add_estimate(scaled, at_scale.unit_requests(recipe, phase, scaled.rows))
-        elif isinstance(phase, PhaseSpec):
+        elif isinstance(phase, Phase):
             record, scaled = _measure_phase(recipe, storage, phase, sample)
             add_estimate(scaled, scaled.requests)
         else:
@@ -334,7 +334,7 @@ def _run_sample(recipe: Recipe, sample: Sample, answers_in: Storage) -> list[Pha
 
 
 def _measure_phase(
-    recipe: Recipe, storage: Storage, phase: PhaseSpec, sample: Sample
+    recipe: Recipe, storage: Storage, phase: Phase, sample: Sample
 ) -> tuple[TableRecord, PhaseEstimate]:
     """Run a phase's operators on the sample. Return its table and its extrapolated costs."""
     phase = choose_followers(storage, phase)
@@ -359,7 +359,7 @@ def _measure_phase(
         workers=max(1, min(num_workers, num_batches // MIN_BATCHES_PER_WORKER)),
         gpu_batch_rows=None,
     )
-    # `run_phase` fills `units` through the callback, with the timings of each finished unit.
+    # `update` fills `units` through the callback, with the timings of each finished unit.
     units: list[Summary] = []
     costs = RunCosts(lambda unit: units.append(unit))
     followers = tuple(
@@ -367,7 +367,7 @@ def _measure_phase(
         for follower in phase.followers
     )
     sample_phase = replace(phase, pool=sample_pool, followers=followers, other_sources=())
-    record = run_phase(storage, sample_phase, costs=costs)
+    record = sample_phase.update(storage, None, costs)
 
     scaled = scale_table(storage, record, sample)
     requests = at_scale.unit_requests(recipe, full_phase, scaled.rows)

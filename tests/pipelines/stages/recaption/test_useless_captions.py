@@ -12,7 +12,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines.engine import unit_reader
+from nextscale.pipelines.asking.answer_loader import AnswerLoader
 from nextscale.pipelines.engine.row_inputs import row_versions
 from nextscale.pipelines.run import check
 from nextscale.pipelines.stages.inputs import KeptInput
@@ -134,7 +134,8 @@ def test_a_file_is_only_read_for_its_question(curate_here, captioner):
         recipe = load_starter(changes | {"workspace": workspace})
         with ExitStack() as patches:
             if workspace == "twice":
-                patches.enter_context(patch.object(unit_reader, "load_answered", return_value=None))
+                with_files = patch.object(AnswerLoader, "_load_without_files", return_value=None)
+                patches.enter_context(with_files)
             load = patches.enter_context(
                 patch.object(KeptInput, "load", autospec=True, side_effect=KeptInput.load)
             )
