@@ -13,15 +13,19 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, tags
-from nextscale.infra.tables.names import TAG_MARK, TAGS, VALIDATION_SUFFIX, Tables, parse_table
+from nextscale.infra.tables.names import (
+    TAG_MARK,
+    TAGS,
+    VALIDATION_SUFFIX,
+    Tables,
+    Trait,
+    parse_table,
+)
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.recipes.tagged import freeze_recipes
 
 logger = logging.getLogger(__name__)
-
-# No table that a run returns need be computed from these tables of a dataset.
-_BESIDE = (Tables.CAPTION_DECISIONS, Tables.HELD_OUT, Tables.OUTCOMES)
 
 
 class NewTag(NamedTuple):
@@ -86,7 +90,11 @@ def _list_records(storage: Storage, updated: Collection[TableRecord]) -> list[Ta
     """Return all records that a tag of a run's tables needs."""
     records = tags.with_inputs(storage, (_reload(storage, record) for record in updated))
     tables = {record.table for record in records}
-    beside = [kind.of(dataset) for dataset in _list_datasets(records) for kind in _BESIDE]
+    beside = [
+        kind.of(dataset)
+        for dataset in _list_datasets(records)
+        for kind in Tables.having(Trait.TAGGED_BY_NAME)
+    ]
     beside += [
         record.table + VALIDATION_SUFFIX for record in updated if _are_training_packs(record)
     ]

@@ -7,10 +7,6 @@ from dataclasses import dataclass
 from nextscale.infra.tables.names import MIXTURE_PREFIX, VALIDATION_SUFFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 
-_BY_SOURCE = frozenset([*list(Tables)[: list(Tables).index(Tables.SAMPLES) + 1], Tables.SCORES])
-_BY_LEVEL = (Tables.FRAMES, Tables.FEATURES, Tables.TOKENS)
-_OF_MODELS = (Tables.EVALUATIONS, Tables.TRAININGS, Tables.COMPARISONS)
-
 
 @dataclass(frozen=True)
 class Scope:
@@ -23,13 +19,13 @@ class Scope:
     def includes(self, record: TableRecord) -> bool:
         """Return whether a table belongs to the recipe. Those about models always do."""
         kind, name, _ = parse_table(record.table)
-        if kind in _OF_MODELS:
+        if kind in Tables.named_by("model", "experiment"):
             return True
-        if kind in _BY_SOURCE:
+        if kind in Tables.named_by("source"):
             return name in self.sources
 
         has_dataset = any(Tables.DECISIONS.of(item) in record.inputs for item in self.datasets)
-        if kind in _BY_LEVEL:
+        if kind in Tables.named_by("level"):
             return has_dataset
         if kind == Tables.PACKS and self.mixture:
             return name.removesuffix(VALIDATION_SUFFIX) == self.mixture

@@ -7,7 +7,7 @@ reference of tables lists the shared names, and a test compares this list with t
 import re
 
 from nextscale.infra.sql.queries import literal, quote
-from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables, parse_table
+from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables, Trait, parse_table
 
 RENAMED = {
     "downloads": {"status": "download_status"},
@@ -40,17 +40,6 @@ RENAMED = {
 WIDENED = {"tokens": ("num_tokens", "num_loss")}
 """The columns that are stored with 32 bits, but have 64 bits in all views."""
 
-# The column for a table's name, unless that is `dataset`. "" means that the rows contain the name.
-_NAME_COLUMNS: dict[str, str] = {
-    **dict.fromkeys(
-        (Tables.ARCHIVES, Tables.UNJOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""
-    ),
-    **dict.fromkeys((Tables.DURATIONS, Tables.CUTS, Tables.SHOTS, Tables.SCORES), "source"),
-    **dict.fromkeys((Tables.TRAININGS, Tables.COMPARISONS), "experiment"),
-    Tables.COMPONENT_DECISIONS: "component",
-    Tables.PACKS: "pack_set",
-    Tables.EVALUATIONS: "model",
-}
 _NAME_WITH_LEVEL = re.compile(r"(.+)-([0-9]+)(?:-r([0-9]+))?")
 
 
@@ -65,7 +54,7 @@ def split_level(name: str) -> tuple[str, int | None, int]:
 def name_columns(table: str) -> list[str]:
     """Return the SQL columns that identify a table's rows in the view of its kind."""
     kind, name, _ = parse_table(table)
-    if kind in (Tables.FRAMES, Tables.FEATURES, Tables.TOKENS):
+    if kind in Tables.named_by("level"):
         dataset, level, noise_variant = split_level(name)
         columns = [f"{literal(dataset)} AS dataset", f"{level or 'NULL'}::INTEGER AS level"]
         if noise_variant:
@@ -78,8 +67,10 @@ def name_columns(table: str) -> list[str]:
             return [f"{literal(name)} AS dataset", "NULL::VARCHAR AS mixture"]
         return ["NULL::VARCHAR AS dataset", f"{literal(mixture)} AS mixture"]
 
-    column = _NAME_COLUMNS.get(kind, "dataset")
-    return [f"{literal(name)} AS {column}"] if column else []
+    if kind in Tables.having(Trait.HAS_SOURCE_COLUMN):
+        return []
+    column = next((known.named_after for known in Tables if known == kind), "dataset")
+    return [f"{literal(name)} AS {column}"]
 
 
 def stored_columns(kind: str, without: str = "") -> str:

@@ -16,12 +16,10 @@ import pyarrow.compute as pc
 from nextscale.infra.schema import SIGNATURES
 from nextscale.infra.store.part_files import PARTS, SUFFIX, encode
 from nextscale.infra.store.storage import Storage, content_digest
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.records import load_record
 
 FORMER = "_former"
-KINDS = frozenset({Tables.SAMPLES, Tables.SCORES, Tables.CAPTIONS})
-"""The kinds of tables by which a takedown selects samples, and which therefore have former rows."""
 POSITIONS = ("table_row", "offset")
 """These columns of `samples` change whenever an earlier row of the source is deleted."""
 _LEFT_OUT = (*SIGNATURES, "downloads")
@@ -35,7 +33,7 @@ def save_former_rows(
 
     Args:
         storage: The workspace.
-        table: Any table or folder. Only the `KINDS` have former rows.
+        table: Any table or folder. Only kinds with `Trait.KEEPS_FORMER_ROWS` have former rows.
         deleted: The paths of the table's files that the caller is going to delete.
         forgotten: The ids of samples that must not be remembered.
     """
@@ -43,7 +41,7 @@ def save_former_rows(
     parts = [
         path for path in deleted if path.endswith(SUFFIX) and path.split("/")[-2] in (PARTS, FORMER)
     ]
-    if not parts or parse_table(table).kind not in KINDS:
+    if not parts or parse_table(table).kind not in Tables.having(Trait.KEEPS_FORMER_ROWS):
         return
 
     record = load_record(storage, table)

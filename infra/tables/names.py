@@ -1,46 +1,134 @@
 """The names of tables, which are their paths in a workspace: ``<kind>/<name>[/<group>]``.
 
-This module lists all kinds of tables. No other code should compose or split their paths.
+This module declares all kinds of tables, with their properties. No other code should compose or split their paths.
 """
 
 import hashlib
 from collections.abc import Iterable
-from enum import StrEnum, auto
-from typing import NamedTuple
+from enum import Flag, StrEnum, auto
+from functools import cache
+from typing import NamedTuple, Self
+
+
+class Trait(Flag):
+    """The properties of a kind of table. Other code selects kinds by them (`Tables.having`)."""
+
+    NONE = 0
+    LISTS_SAMPLES = auto()  # Its rows are the samples of a source, or will become them.
+    HAS_SOURCE_COLUMN = auto()  # Its rows name their source, so its view need not add the name.
+    LISTS_DOCUMENTS = auto()  # Its rows are documents, which name their samples.
+    HAS_MEDIA = auto()  # Each part has a second file without the columns of media.
+    SLICED = auto()  # Its parts have at most `Recipe.samples_per_part` samples.
+    CHANGES_CONTENT = auto()  # New parameters may change every row of the tables downstream.
+    CHANGES_COUNT = auto()  # A new version may change how many samples the dataset has.
+    GUARDED = auto()  # If that number may have changed, a run counts its losses before this table.
+    TAGGED_BY_NAME = auto()  # A tag pins it even if no table of the run was computed from it.
+    KEEPS_FORMER_ROWS = auto()  # Takedowns select samples by it, and so need its replaced rows.
+    COPIES_TEXTS = auto()  # It has the texts of samples, which may outlive their rows in `samples`.
+    # Takedowns only search it by sample id, for which Parquet's statistics skip most of its files.
+    SEARCHED_BY_SAMPLE = auto()
+
+
+_LISTING = Trait.LISTS_SAMPLES | Trait.HAS_SOURCE_COLUMN
+_DOCUMENTS = Trait.LISTS_DOCUMENTS | Trait.SLICED | Trait.GUARDED | Trait.SEARCHED_BY_SAMPLE
 
 
 class Tables(StrEnum):
     """The kinds of tables, in the order of the data flow. Each is a folder of the workspace.
 
-    A table is named after its dataset, unless a comment shows another pattern.
+    A member declares its folder, its `stage`, what its tables are `named_after`, and its `traits`.
     """
 
-    ARCHIVES = auto()  # <source>
-    UNJOINED = auto()  # <source>
-    LINKS = auto()  # <source>
-    VIDEOS = auto()  # <source>
-    DURATIONS = auto()  # <source>
-    CUTS = auto()  # <source>
-    SHOTS = auto()  # <source>
-    SAMPLES = auto()  # <source>
-    LABELS = auto()
-    SCORES = auto()  # <source>/<score group>
-    DUPLICATES = auto()  # <dataset>/<method>
-    DROPPED = auto()
-    DECISIONS = auto()
-    FRAMES = auto()  # <dataset>-<level>
-    CAPTIONS = auto()
-    CAPTION_DECISIONS = auto()
-    COMPONENT_DECISIONS = auto()  # <dataset>-<level> or <mixture>-<component>
-    HELD_OUT = auto()  # <dataset> or mixture-<mixture>
-    DOCUMENTS = auto()
-    FEATURES = auto()  # <dataset>-<level>
-    TOKENS = auto()  # <dataset>-<level>[-r<noise variant>]
-    PACKS = auto()  # <dataset>-<level> or <mixture>
-    OUTCOMES = auto()
-    EVALUATIONS = auto()  # <model>
-    TRAININGS = auto()  # <experiment>
-    COMPARISONS = auto()  # <experiment>
+    stage: str  # The name of the stage's function that writes it, or "" if no DAG does.
+    named_after: str  # The name's column in the view, or "level" for <dataset>-<level>.
+    traits: Trait
+
+    def __new__(cls, folder: str, stage: str, named_after: str, traits: Trait = Trait.NONE) -> Self:
+        kind = str.__new__(cls, folder)
+        kind._value_ = folder
+        kind.stage = stage
+        kind.named_after = named_after
+        kind.traits = traits
+        return kind
+
+    ARCHIVES = "archives", "index_sources", "source", Trait.HAS_SOURCE_COLUMN
+    UNJOINED = "unjoined", "index_sources", "source", _LISTING
+    LINKS = "links", "index_sources", "source", _LISTING
+    VIDEOS = "videos", "index_sources", "source", _LISTING
+    DURATIONS = "durations", "split_into_clips", "source"
+    CUTS = "cuts", "split_into_clips", "source", Trait.CHANGES_CONTENT
+    SHOTS = "shots", "split_into_clips", "source", Trait.CHANGES_CONTENT
+    SAMPLES = (
+        "samples",
+        "index_sources",
+        "source",
+        _LISTING | Trait.KEEPS_FORMER_ROWS | Trait.CHANGES_COUNT,
+    )
+    LABELS = "labels", "", "dataset"
+    # Each score group has a table <source>/<group>.
+    SCORES = "scores", "score", "source", Trait.KEEPS_FORMER_ROWS | Trait.GUARDED
+    # Each method has a table <dataset>/<method>.
+    DUPLICATES = "duplicates", "deduplicate", "dataset"
+    DROPPED = "dropped", "filter_and_resample", "dataset"
+    DECISIONS = "decisions", "filter_and_resample", "dataset", Trait.CHANGES_COUNT
+    FRAMES = (
+        "frames",
+        "select_frames",
+        "level",
+        Trait.HAS_MEDIA | Trait.SLICED | Trait.CHANGES_CONTENT | Trait.GUARDED,
+    )
+    CAPTIONS = (
+        "captions",
+        "recaption",
+        "dataset",
+        Trait.KEEPS_FORMER_ROWS | Trait.CHANGES_CONTENT | Trait.GUARDED,
+    )
+    CAPTION_DECISIONS = (
+        "caption_decisions",
+        "recaption",
+        "dataset",
+        Trait.CHANGES_COUNT | Trait.TAGGED_BY_NAME,
+    )
+    # The name is <dataset>-<level> or <mixture>-<component>.
+    COMPONENT_DECISIONS = (
+        "component_decisions",
+        "filter_and_resample",
+        "component",
+        Trait.CHANGES_COUNT,
+    )
+    # A mixture's table is named mixture-<mixture>.
+    HELD_OUT = "held_out", "build_documents", "dataset", Trait.TAGGED_BY_NAME
+    DOCUMENTS = (
+        "documents",
+        "build_documents",
+        "dataset",
+        _DOCUMENTS
+        | Trait.COPIES_TEXTS
+        | Trait.HAS_MEDIA
+        | Trait.CHANGES_CONTENT
+        | Trait.CHANGES_COUNT,
+    )
+    FEATURES = "features", "extract_codes", "level", _DOCUMENTS
+    # Further noise variants have the suffix -r<number>.
+    TOKENS = "tokens", "extract_codes", "level", _DOCUMENTS | Trait.COPIES_TEXTS
+    # The name is <dataset>-<level> or <mixture>.
+    PACKS = "packs", "pack", "pack_set", Trait.LISTS_DOCUMENTS | Trait.SLICED | Trait.COPIES_TEXTS
+    OUTCOMES = "outcomes", "", "dataset", Trait.TAGGED_BY_NAME
+    EVALUATIONS = "evaluations", "", "model"
+    TRAININGS = "trainings", "", "experiment"
+    COMPARISONS = "comparisons", "", "experiment"
+
+    @classmethod
+    @cache
+    def having(cls, trait: Trait) -> tuple[Tables, ...]:
+        """Return the kinds that have a trait, in the order of the data flow."""
+        return tuple(kind for kind in cls if trait in kind.traits)
+
+    @classmethod
+    @cache
+    def named_by(cls, *owners: str) -> tuple[Tables, ...]:
+        """Return the kinds whose tables are named after one of these, such as "source"."""
+        return tuple(kind for kind in cls if kind.named_after in owners)
 
     def of(self, name: str, group: str = "") -> str:
         """Return a table of this kind: ``Tables.PACKS.of("demo-256")`` is ``packs/demo-256``."""
@@ -61,8 +149,6 @@ MIXTURE_PREFIX = "mixture-"
 """The start of the name of a mixture's table in ``held_out``."""
 VALIDATION_SUFFIX = "-validation"
 """The end of the name of validation packs, which otherwise is that of the training packs."""
-TOKENIZING = (Tables.FEATURES, Tables.TOKENS)
-"""The kinds of tables that the step `tokenize` computes."""
 
 
 def noise_variant_table(name: str, noise_variant: int = 0) -> str:
@@ -84,24 +170,12 @@ def parse_table(table: str) -> TableName:
 
 
 STAGES = {
-    "index_sources": (
-        Tables.ARCHIVES,
-        Tables.UNJOINED,
-        Tables.LINKS,
-        Tables.VIDEOS,
-        Tables.SAMPLES,
-    ),
-    "split_into_clips": (Tables.DURATIONS, Tables.CUTS, Tables.SHOTS),
-    "score": (Tables.SCORES,),
-    "deduplicate": (Tables.DUPLICATES,),
-    "filter_and_resample": (Tables.DROPPED, Tables.DECISIONS, Tables.COMPONENT_DECISIONS),
-    "select_frames": (Tables.FRAMES,),
-    "recaption": (Tables.CAPTIONS, Tables.CAPTION_DECISIONS),
-    "build_documents": (Tables.DOCUMENTS, Tables.HELD_OUT),
-    "extract_codes": TOKENIZING,
-    "pack": (Tables.PACKS,),
+    stage: tuple(kind for kind in Tables if kind.stage == stage)
+    for stage in dict.fromkeys(kind.stage for kind in Tables if kind.stage)
 }
 """The kinds of tables that each stage of the DAGs writes, by the name of the stage's function."""
+TOKENIZING = STAGES["extract_codes"]
+"""The kinds of tables that the step `tokenize` computes."""
 
 
 def stage_of(table: str, inputs: Iterable[str] = ()) -> str:

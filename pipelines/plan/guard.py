@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -18,10 +18,6 @@ from nextscale.pipelines.plan.redone import plan_new_settings
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-
-# The samples are counted before these tables, if one of the `_VERDICTS` has changed.
-_GUARDED = (Tables.SCORES, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS, *TOKENIZING)
-_VERDICTS = (Tables.SAMPLES, *losses.DECISION_KINDS, Tables.DOCUMENTS)
 
 
 def plan_start(
@@ -71,7 +67,7 @@ class Guard:
         self.plan = Plan(recipe)
         self._yes = yes
         self._with_packs = with_packs
-        self._counted: list[str] = []  # The versions of the `_VERDICTS` at the last count.
+        self._counted: list[str] = []  # The tables' versions at the last count of the samples.
 
     def __call__(
         self,
@@ -99,8 +95,12 @@ class Guard:
             return plan_packs(storage, table, self.plan.recipe.max_lost)
         changes: list[Change] = []
         records = self.plan.records.values()
-        versions = [item.version for item in records if parse_table(item.table).kind in _VERDICTS]
-        if parse_table(table.table).kind in _GUARDED and versions != self._counted:
+        verdicts = Tables.having(Trait.CHANGES_COUNT)
+        versions = [item.version for item in records if parse_table(item.table).kind in verdicts]
+        if (
+            parse_table(table.table).kind in Tables.having(Trait.GUARDED)
+            and versions != self._counted
+        ):
             self._counted = versions
             changes += self.plan.count_dataset(with_packs=self._with_packs)
         if not self._yes:

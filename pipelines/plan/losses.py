@@ -30,7 +30,6 @@ from nextscale.pipelines.stages.pack.write_packs import PackTable
 
 # Ids are hashes, so those below a limit are a random sample. Larger outputs are estimated from it.
 MAX_SAMPLES = 1_000_000
-DECISION_KINDS = (Tables.DECISIONS, Tables.COMPONENT_DECISIONS, Tables.CAPTION_DECISIONS)
 NO_IDS = "SELECT '' AS sample_id WHERE false"
 
 

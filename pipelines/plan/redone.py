@@ -6,7 +6,7 @@ from dataclasses import replace
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
+from nextscale.infra.tables.names import TOKENIZING, Tables, Trait, parse_table
 from nextscale.infra.tables.records import TableRecord, load_operators, runs_with_settings
 from nextscale.operators.web.download_images import DownloadImages
 from nextscale.pipelines.engine.job import Job, make_job
@@ -19,8 +19,6 @@ from nextscale.pipelines.plan.answers import count_replaced_answers
 from nextscale.pipelines.plan.changes import MAX_GPU_S, Change
 from nextscale.pipelines.plan.sampled_rows import load_batches, sample_rows
 
-# New parameters for these tables may change every row of the tables downstream.
-CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 NEW_SETTINGS = "its settings or operators have changed"
 
 
@@ -34,7 +32,8 @@ def plan_new_settings(storage: Storage, outdated: Sequence[Comparison]) -> Itera
         phase = comparison.table
         record = comparison.record
         new_inputs = [name for name in comparison.waits_for if name in invalidated]
-        has_new_content = comparison.has_new_parameters and parse_table(phase.table).kind in CONTENT
+        is_content = parse_table(phase.table).kind in Tables.having(Trait.CHANGES_CONTENT)
+        has_new_content = comparison.has_new_parameters and is_content
         if new_inputs or has_new_content or _has_new_keys(comparison):
             invalidated.add(phase.table)
         if record is None or not isinstance(phase, PhaseSpec):

@@ -29,7 +29,7 @@ from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import has_only_embeddings, input_tables
 from nextscale.infra.store.part_files import part_file, without_media
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import Part, TableRecord, load_record, run_of, save_record
 from nextscale.pipelines.decisions import snapshot
@@ -52,7 +52,6 @@ SUBSET_ROWS = 30_000  # A percentage is then accurate to 0.6 points, with 95% co
 NUM_EXAMPLES = 24  # The examples per reason, and per large group of duplicates.
 _ABOVE_ALL_IDS = "g"  # Ids are hexadecimal, so they all sort before this limit.
 _SAMPLED_KEYS = ("sample_id", "doc_id")  # Tables with other keys are copied completely.
-_WITH_MEDIA = (Tables.FRAMES, Tables.DOCUMENTS)
 
 
 @dataclass(frozen=True)
@@ -259,7 +258,7 @@ def _write_table(
         table = _filter(table, below, ids=())
         file = part_file(f"{source}/00000", record.version)
         # Frames and documents have a second file per part, which omits the media columns.
-        if kind in _WITH_MEDIA:
+        if kind in Tables.having(Trait.HAS_MEDIA):
             target.write_rows(without_media(f"{record.table}/{file}"), table)
         if kind == Tables.FRAMES:  # The SQL view `candidates` needs this column.
             candidates = pa.nulls(len(table), FRAMES.field("candidates").type)
@@ -350,7 +349,8 @@ def _read_origin(
             paths = [paths[number] for number in sorted(slice_numbers)]
 
         for path in paths:
-            rows = _read(storage, without_media(path) if kind in _WITH_MEDIA else path, below, ids)
+            has_media = kind in Tables.having(Trait.HAS_MEDIA)
+            rows = _read(storage, without_media(path) if has_media else path, below, ids)
             results.append((record.table, rows))
             if kind == Tables.SAMPLES:
                 samples.append(rows)

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.schema import SOURCE_FILE
-from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
+from nextscale.infra.tables.names import TOKENIZING, Tables, Trait, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -147,6 +147,6 @@ def _count_parts(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
     """Estimate the number of Parquet parts that a table will have for the whole sources."""
     # `part_rows` applies to folders, but the parts of tars and tables have a similar size.
     rows_per_part = min(source.part_rows for source in recipe.sources)
-    if parse_table(table).kind in (Tables.FRAMES, Tables.DOCUMENTS, *TOKENIZING, Tables.PACKS):
+    if parse_table(table).kind in Tables.having(Trait.SLICED):
         rows_per_part = min(rows_per_part, recipe.samples_per_part)
     return np.ceil(source_rows / rows_per_part)

@@ -14,14 +14,13 @@ from nextscale.infra.sql import catalog, texts
 from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.tables.answer_files import ANSWERS, list_readable
 from nextscale.infra.tables.former_samples import POSITIONS
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import Files
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.tools.forget.stored import Stored, list_files, select_copied_ids
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
-_COPY_KINDS = frozenset({Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS})
 
 
 class Matches(NamedTuple):
@@ -83,7 +82,7 @@ def _collect_unknown_samples(stored: Stored) -> None:
     storage = stored.storage
     sample_tables = set(catalog.table_paths(storage, {Tables.SAMPLES}))
     tables = []
-    for table in catalog.table_paths(storage, _COPY_KINDS):
+    for table in catalog.table_paths(storage, Tables.having(Trait.COPIES_TEXTS)):
         record = load_record(storage, table)
         inputs = filter(Tables.SAMPLES.includes, record.inputs if record else ())
         if Tables.PACKS.includes(table) or not sample_tables.issuperset(inputs):
@@ -172,7 +171,7 @@ def _count_untested(stored: Stored, untested: str, matches: frozenset[str]) -> f
         return frozenset()
 
     places = set()
-    tables = catalog.table_paths(stored.storage, _COPY_KINDS)
+    tables = catalog.table_paths(stored.storage, Tables.having(Trait.COPIES_TEXTS))
     for place, ids in select_copied_ids(stored.con, stored.storage, tables):
         [(count,)] = stored.select_rows(
             f"SELECT count(DISTINCT sample_id) FROM ({ids}) SEMI JOIN untested USING (sample_id)"

@@ -12,7 +12,7 @@ from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.former_samples import save_former_rows
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.tables.versions import files_only_in, remove_files
@@ -34,7 +34,7 @@ from nextscale.pipelines.engine.row_inputs import (
 )
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.records import listing_path
-from nextscale.tools.forget.removal import SAMPLE_TABLES, Removal
+from nextscale.tools.forget.removal import Removal
 
 
 def id_columns(removal: Removal, table: str) -> Wanted:
@@ -42,11 +42,9 @@ def id_columns(removal: Removal, table: str) -> Wanted:
     kind = parse_table(table).kind
     samples = Ids(removal.samples)
     wanted = {"sample_id": samples, "sample_ids": samples}
-    # These large tables are only searched by sample id, because their Parquet statistics let that
-    # search skip most files. A search by document id could not skip them.
-    if kind not in (Tables.DOCUMENTS, Tables.FEATURES, Tables.TOKENS):
+    if kind not in Tables.having(Trait.SEARCHED_BY_SAMPLE):
         wanted["doc_id"] = Ids(removal.documents)
-    if kind in SAMPLE_TABLES:
+    if kind in Tables.having(Trait.LISTS_SAMPLES):
         # Rows with the same path or URL only get distinct ids in the last step of indexing. A file
         # from before that step may have a removed row under another id, so match its content too.
         wanted["content_hash"] = Ids(removal.blocked)
@@ -168,7 +166,7 @@ def _needs_reindexing(record: TableRecord) -> bool:
 
     After a takedown, the next run must index them again, to write a tombstone per removed sample.
     """
-    if parse_table(record.table).kind not in SAMPLE_TABLES:
+    if parse_table(record.table).kind not in Tables.having(Trait.LISTS_SAMPLES):
         return False
     has_clips = any(Tables.SHOTS.includes(table) for table in record.inputs)
     return has_clips or record.metadata.get("kind") != "folder"

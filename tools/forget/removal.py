@@ -18,7 +18,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.text import index_spellings, list_spellings
 from nextscale.pipelines.engine.id_search import Ids, read_matches
 from nextscale.pipelines.sources.source import Source
@@ -46,8 +46,6 @@ from nextscale.tools.forget.footage import find_removed_videos
 from nextscale.tools.forget.same_images import SameImages, find_same_images
 from nextscale.tools.forget.stored import Stored, open_stored
 
-SAMPLE_TABLES = frozenset({Tables.UNJOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES})
-"""The kinds of tables that list the samples of a source."""
 # A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
 _COMMON_KEY = re.compile(r"[\w -]{1,15}|[\d.]+")
 _IS_READABLE = f"_is_current AND (error IS NULL OR error.type IN {LEFT_OUT})"
@@ -390,7 +388,7 @@ def _find_own_names(stored: Stored, ids: frozenset[str]) -> tuple[frozenset[str]
     # Only the files of folder sources count. Tars and tables hold many samples, and may get more.
     folder_sources = {
         parse_table(record.table).name
-        for record in catalog.records(stored.storage, SAMPLE_TABLES)
+        for record in catalog.records(stored.storage, Tables.having(Trait.LISTS_SAMPLES))
         if record.metadata.get("kind") == "folder"
     }
     files = [file for file in select_unshared("source, uri") if file[0] in folder_sources]

@@ -25,13 +25,13 @@ from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, former_samples
 from nextscale.infra.tables.exports import list_exports, list_shard_lists
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.infra.tables.stored_files import Files, list_stored_files, split_files
 from nextscale.pipelines.stages.pack.packed_versions import VERSIONS
 
-_KINDS = frozenset({*former_samples.KINDS, Tables.LABELS})
+_KINDS = frozenset({*Tables.having(Trait.KEEPS_FORMER_ROWS), Tables.LABELS})
 READ_NOW = "contents_read_now"
 """The table whose rows are added to ``stored_contents``, for samples that no run has read."""
 

@@ -6,15 +6,13 @@ from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.answer_files import list_readable
-from nextscale.infra.tables.former_samples import FORMER, KINDS, select_former, write_former_rows
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.former_samples import FORMER, select_former, write_former_rows
+from nextscale.infra.tables.names import Tables, Trait
 from nextscale.infra.tables.own_files import own_parquet_files, parquet_files
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import group_by_schema
 from nextscale.tools.forget.exported_copies import ORIGINS
 from nextscale.tools.forget.stored import list_files, select_copied_ids
-
-_DOCUMENT_KINDS = frozenset({Tables.DOCUMENTS, Tables.FEATURES, Tables.TOKENS, Tables.PACKS})
 
 
 def remove_former_rows(storage: Storage) -> None:
@@ -24,7 +22,7 @@ def remove_former_rows(storage: Storage) -> None:
     """
     former_by_table = {
         table: own_parquet_files(storage, f"{table}/{FORMER}")
-        for table in catalog.table_paths(storage, KINDS)
+        for table in catalog.table_paths(storage, Tables.having(Trait.KEEPS_FORMER_ROWS))
     }
     all_former = [path for paths in former_by_table.values() for path in paths]
     if not all_former:
@@ -52,7 +50,8 @@ def _collect_unused_ids(
     con.execute(
         f"CREATE TEMP TABLE unused AS SELECT DISTINCT sample_id FROM {scan_files(storage, former)}"
     )
-    document_tables = catalog.table_paths(storage, _DOCUMENT_KINDS)
+    document_kinds = Tables.having(Trait.LISTS_DOCUMENTS)
+    document_tables = catalog.table_paths(storage, document_kinds)
     for _, ids in select_copied_ids(con, storage, document_tables):
         con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")
 
@@ -61,7 +60,7 @@ def _collect_unused_ids(
         ids = f"SELECT unnest({ORIGINS}) FROM {scan_files(storage, files.paths)}"
         con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")
 
-    other_tables = catalog.table_paths(storage, set(Tables) - _DOCUMENT_KINDS)
+    other_tables = catalog.table_paths(storage, set(Tables) - set(document_kinds))
     groups = [parquet_files(storage, table, "sample_id") for table in other_tables]
     for group in (*groups, list_readable(storage, ["sample_id"])):
         paths = sorted(set(group).difference(former))
