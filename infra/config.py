@@ -155,6 +155,17 @@ def field_types(cls: type, *, with_annotations: bool = True) -> Mapping[str, Any
 _cached_type_hints = lru_cache(maxsize=512)(typing.get_type_hints)
 
 
+def derived[T](default: T) -> T:
+    """Declare a dataclass field that nextscale sets, and that users therefore do not write."""
+    return dataclasses.field(default=default, metadata={"is_derived": True})
+
+
+def written_fields(cls: type) -> list[dataclasses.Field[Any]]:
+    """Return the fields of a dataclass that schemas, references and suggestions offer to users."""
+    fields = dataclasses.fields(cls)
+    return [field for field in fields if field.init and not field.metadata.get("is_derived")]
+
+
 def build[T](cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     """Create a dataclass from parsed YAML, and check all keys and types.
 
@@ -204,7 +215,7 @@ def _suggest_key(cls: type, key: str, place: str) -> str:
         return f"did you mean `{SETTING_BY_TERM[key]}`?"
 
     hints = field_types(cls, with_annotations=False)
-    names = [field.name for field in dataclasses.fields(cls) if field.init]
+    names = [field.name for field in written_fields(cls)]
     similar_keys = difflib.get_close_matches(key, names, n=1)
     if similar_keys:
         return f"did you mean `{similar_keys[0]}`?"

@@ -11,6 +11,7 @@ from io import StringIO
 from itertools import zip_longest
 from typing import Any
 
+from nextscale.infra.config import written_fields
 from nextscale.infra.plugins import Plugin
 
 Schema = dict[str, Any]
@@ -24,9 +25,7 @@ def schema_of(class_: type) -> Schema:
 
     properties = {}
     required = []
-    for field in dataclasses.fields(class_):
-        if not field.init:
-            continue
+    for field in written_fields(class_):
         schema = _type_schema(hints[field.name])
         if field.name in comments:
             schema = {"description": comments[field.name], **schema}

@@ -76,7 +76,7 @@ def curate_with(folder: str, *operators: Any) -> Work:
     from nextscale.pipelines.engine.pool import Pool
     from nextscale.pipelines.engine.table import materialize
     from nextscale.pipelines.recipes.images import ImageRecipe
-    from nextscale.pipelines.recipes.recipe import ScoreGroup
+    from nextscale.pipelines.recipes.sections import ScoreGroup
     from nextscale.pipelines.run import curate
     from nextscale.pipelines.sources.source import Source
 

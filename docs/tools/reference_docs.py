@@ -16,6 +16,7 @@ import typer
 
 import nextscale
 from docs.tools import tables_doc
+from nextscale.infra.config import written_fields
 from nextscale.infra.config_schema import field_comments
 from nextscale.infra.sql.catalog_file import DESCRIPTIONS
 from nextscale.pipelines.recipes.load import recipe_class
@@ -111,8 +112,7 @@ def _describe(classes: dict[str, type]) -> Iterator[str]:
                 _default(field),
                 comments.get(field.name, ""),
             )
-            for field in dataclasses.fields(class_)
-            if field.init
+            for field in written_fields(class_)
         ]
         yield f"## {titles[class_]}"
         yield from map(_markdown, (inspect.getdoc(class_) or "").split("\n\n"))

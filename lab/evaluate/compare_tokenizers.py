@@ -30,7 +30,8 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.recipes.recipe import Evaluate, Recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import Evaluate
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.summary.funnel import text_table

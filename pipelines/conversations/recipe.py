@@ -16,7 +16,7 @@ from nextscale.operators.web.conversation_document import ConversationDocument
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_page import parse
-from nextscale.pipelines.recipes.recipe import LevelDocuments, ScoreGroup
+from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
 from nextscale.pipelines.sources.first_samples import (
     NOTED_SAMPLES,
     samples_to_check,

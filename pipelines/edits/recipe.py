@@ -19,13 +19,8 @@ from nextscale.operators.vlm.generate_edits import GenerateEdits
 from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.edits.layout import has_generated_outputs
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import (
-    Downloads,
-    Generate,
-    LevelDocuments,
-    Recipe,
-    ScoreGroup,
-)
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import Downloads, Generate, LevelDocuments, ScoreGroup
 from nextscale.pipelines.sources.source import Source
 
 

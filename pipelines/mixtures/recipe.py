@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra import config
-from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.config import check_positive, check_range, derived
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import TASKS, digest
@@ -17,8 +17,10 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.recipes.built_in import built_in_recipes, recipe_path, split_tag
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import MAX_LOST, PackOptions, Recipe, check_unique
+from nextscale.pipelines.recipes.recipe import MAX_LOST, Recipe
+from nextscale.pipelines.recipes.sections import PackOptions
 from nextscale.pipelines.recipes.tagged import read_recipe
+from nextscale.pipelines.recipes.validation import check_unique
 from nextscale.pipelines.sources.source import check_name
 from nextscale.tokenize_offline.protocol import NamedTokenizer
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
@@ -128,7 +130,7 @@ class Mixture(PackOptions):
     max_failed: float | None = None  # It overrides the `max_failed` of the components' recipes.
     # Settings for training on this mixture: all keys of a `decoder_training` recipe except `packs`.
     train: dict[str, Any] | None = None
-    as_of: str | None = None  # Set automatically to the tag in `RECIPE@TAG`.
+    as_of: str | None = derived(None)  # The tag in `RECIPE@TAG`.
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -50,7 +50,7 @@ from nextscale.pipelines.ray_data.stages import (
     open_workspace,
 )
 from nextscale.pipelines.ray_data.steps import worker_errors
-from nextscale.pipelines.recipes.recipe import PackOptions
+from nextscale.pipelines.recipes.sections import PackOptions
 from nextscale.pipelines.sources.source import check_name
 from nextscale.pipelines.stages.pack.count_mix import write_mix
 from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of

@@ -30,7 +30,9 @@ from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_threshold
+from nextscale.pipelines.recipes.derived import with_threshold
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
 
 AUTO = "auto"
 USELESS_CAPTION_RULE = "useless_caption"

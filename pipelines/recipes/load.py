@@ -6,8 +6,9 @@ from dataclasses import fields
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.recipes.derived import with_level, with_media
 from nextscale.pipelines.recipes.kinds import check_kind
-from nextscale.pipelines.recipes.recipe import Recipe, with_level, with_media
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.tagged import read_recipe
 from nextscale.pipelines.sources.registry import DEFAULT_MODALITY, MODALITIES
 from nextscale.pipelines.sources.source import find_modality

@@ -1,4 +1,4 @@
-"""The base class of dataset recipes, and the sections that all modalities share.
+"""The base class of dataset recipes.
 
 A recipe is a frozen dataclass whose fields are the keys of a YAML file:
 
@@ -7,14 +7,14 @@ A recipe is a frozen dataclass whose fields are the keys of a YAML file:
     sources: [{name: web, kind: webdataset, path: s3://bucket/web}]
     decide: {rules: [{name: small, keep: "least(width, height) >= 256"}]}
 
-Each modality has a subclass in this folder, with its own sections and default scores. If a sample
+`sections` has the shared sections, `derived` fills in settings from others, and `validation` checks
+that they agree. Each modality has a subclass, with its own sections and default scores. If a sample
 has several images, the subclass also names an operator that decodes them into ``all_images``, on
 which `FrameScores` runs any image operator. Other code asks ``recipe.modality`` and never compares
 its name. A feature for particular modalities lists them in a call of `Recipe.require_modality`.
 """
 
 import os
-from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from types import ModuleType
@@ -22,15 +22,14 @@ from typing import Any, ClassVar, Literal, Self
 
 import pyarrow as pa
 
-from nextscale.infra.config import check_range, convert, field_types
+from nextscale.infra.config import check_range, convert, derived, field_types
 from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.failures import NEARLY_ALL
 from nextscale.infra.plugins import is_built_in, load, top_module
-from nextscale.infra.recipe_paths import FilePath, PathOrName
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size
-from nextscale.infra.sql.queries import literal
 from nextscale.infra.sql.scope import Scope
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
@@ -44,36 +43,50 @@ from nextscale.operators.embeddings.stored_features import StoredFeatures
 from nextscale.operators.encoders import encoders_of, use_encoder, with_encoders
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.operators.image.level_image import MAX_CROPPED
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
     Code,
-    NamedOperator,
     Operator,
-    check_declaration,
     code_of,
     name_of,
 )
 from nextscale.operators.vlm.endpoint import Endpoint
-from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.request import RequestParameters
-from nextscale.operators.web.download_images import DownloadImages
 from nextscale.operators.web.reference_texts import ReferenceTexts
-from nextscale.packing.cost_model import check_cost_model
-from nextscale.packing.slices import Slicing
-from nextscale.packing.strategies import Packing
-from nextscale.pipelines.decisions.columns import rule_columns, score_schema
+from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.decisions.decide import Decide, Usability
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
-from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_expression
+from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.recipes.derived import (
+    with_embedding_thresholds,
+    with_given_embeddings,
+    with_level,
+    with_media,
+    with_reference_rule,
+    with_threshold,
+)
+from nextscale.pipelines.recipes.sections import (
+    Cluster,
+    Downloads,
+    Evaluate,
+    Generate,
+    Pack,
+    ScoreGroup,
+    Tokenize,
+)
+from nextscale.pipelines.recipes.validation import (
+    check_hold_out,
+    check_level,
+    check_noise_variants,
+    check_unique,
+)
 from nextscale.pipelines.sources.benchmarks import BenchmarkImages, BenchmarkTexts
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
-from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import NamedTokenizer, VisualTokenizer, check_attributes
 from nextscale.tokenize_offline.tokenizers.latent import Latent, in_workspace
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -81,184 +94,12 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 _MAX_REPR_WIDTH = 100
 MAX_LOST = 0.25  # A night rarely loses this fraction of a dataset.
 
-CONTENTS_GROUP = "contents"  # This table hashes the samples if the first score group cannot.
 
 DEFAULT_TOKENIZER: VisualTokenizer = Latent()
 
 
 class _Unnamed(Nextscale):
     """Stands for the tokenizer of a recipe that names none, until its modality is known."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class ScoreGroup:
-    """Operators whose scores form one table per source. A new group never recomputes the others."""
-
-    name: str  # Name of the score group, which is part of the names of its tables.
-    operators: tuple[NamedOperator, ...]  # The operators that compute the scores.
-    # SQL condition over the scores of earlier groups. Only the samples that pass it are scored.
-    # `rules` means the first rules of `decide`, as far as they need only these scores.
-    gate: str | None = None
-    # Whether image operators score all images of a clip or pair. By default, only detectors (such
-    # as NSFW classifiers) do.
-    all_images: bool | None = None
-    # For clips, the number of evenly spaced frames that this group decodes, instead of
-    # `clips.probe.num_frames`. Detectors then score only these frames too.
-    num_frames: int | None = None
-    pool: Pool = field(default_factory=Pool)  # The workers that compute this group's scores.
-
-    def __post_init__(self) -> None:
-        check_name("score group", self.name)
-        check_range(self, ("num_frames",), 1)
-        if self.num_frames and self.all_images:
-            raise ConfigError("num_frames and all_images exclude each other: remove one")
-        if self.name == CONTENTS_GROUP:
-            raise ConfigError(f"score group `{self.name}` has the name of a view: rename it")
-        if not self.operators:
-            raise ConfigError(f"score group `{self.name}` has no operators: list at least one")
-        # Python callers may also give operators as names or dicts, as in a YAML file.
-        operators = convert(self.operators, tuple[NamedOperator, ...], "operators")
-        object.__setattr__(self, "operators", operators)
-        for operator in self.operators:
-            check_declaration(operator)
-
-    @property
-    def columns(self) -> pa.Schema:
-        """The columns that the operators write."""
-        return pa.schema([column for operator in self.operators for column in operator.writes])
-
-
-@dataclass(frozen=True, kw_only=True)
-class LevelDocuments:
-    """Documents whose images are stored at the recipe's highest resolution."""
-
-    # Resolution at which images are stored, such as 256, 512 or 1024. They are also tokenized at
-    # this resolution, unless `tokenize.operator.level` is lower.
-    level: int = 256
-    jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
-    # An image is not packed if cropping it to a supported aspect ratio removes a larger fraction.
-    max_cropped: float = MAX_CROPPED
-    pool: Pool = field(default_factory=Pool)  # The workers that build the documents.
-
-    def __post_init__(self) -> None:
-        check_range(self, ("jpeg_quality",), 1, 100)
-        check_range(self, ("max_cropped",), 0, 1)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Tokenize:
-    """How documents are converted to text ids and visual codes."""
-
-    # Tokenization settings, such as the image resolution and the self-correction noise.
-    operator: ExtractCodes = field(default_factory=ExtractCodes)
-    # Number of token tables with different self-correction noise. The repeats of a document use
-    # them in turn.
-    noise_variants: int = 1
-    # The workers that tokenize the documents.
-    pool: Pool = field(default_factory=Pool)
-
-    def __post_init__(self) -> None:
-        check_range(self, ("noise_variants",), 1)
-
-
-@dataclass(frozen=True, kw_only=True)
-class PackOptions:
-    """How documents are packed, and for which model their cost is balanced."""
-
-    packing: Packing = field(default_factory=Packing)  # The pack size and the packing strategy.
-    # The model whose compute cost is balanced across packs: the name of a preset, `trained` for the
-    # model in the `train` section, or the path of a calibration file.
-    cost_model: PathOrName = "qwen2.5-7b"
-    # Whether the cost model assumes activation checkpointing, which computes activations twice.
-    checkpointing: bool = True
-    # Fraction of the generated and edited images that are packed without their prompt, for
-    # classifier-free guidance.
-    drop_captions: float = 0.1
-    # Whether to split videos and web pages between their images if they do not fit into one pack.
-    split_at_images: bool = False
-
-    def __post_init__(self) -> None:
-        check_cost_model(self.cost_model)
-        _ = self.slicing  # Building the settings validates them.
-
-    @property
-    def slicing(self) -> Slicing:
-        """The settings that decide which segments of a document are packed."""
-        return Slicing(
-            drop_captions=self.drop_captions,
-            split_at_images=self.split_at_images,
-            seed=self.packing.seed,
-        )
-
-
-@dataclass(frozen=True, kw_only=True)
-class Pack(PackOptions):
-    """The packs of one dataset."""
-
-    # Number of times each document is packed. It is multiplied by the repeats from balancing.
-    repeats: int = 1
-    # With `append`, new documents form additional packs, so that a trainer can continue. With
-    # `rebuild`, all documents are shuffled and packed again.
-    mode: Literal["append", "rebuild"] = "append"
-    # What to do if appended packs contain documents that were since rejected, deleted or changed,
-    # or too many repeats: `stop` the run, `remove` them from their packs, `rebuild` all packs, or
-    # `keep` them. With `stop`, documents stay if growth or a takedown has only changed the quotas.
-    outdated: Literal["stop", "remove", "rebuild", "keep"] = "stop"
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_range(self, ("repeats",), 1)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Cluster:
-    """How runs use a Ray cluster that they join."""
-
-    # Seconds to wait until the cluster has nodes that can run a worker of each pool.
-    wait_s: float = 600.0
-
-
-@dataclass(frozen=True, kw_only=True)
-class Downloads:
-    """How images are downloaded if a source refers to them by URL."""
-
-    operator: DownloadImages = field(default_factory=DownloadImages)  # The download settings.
-    # The workers that download images. They process `unit_rows` rows as a single batch.
-    pool: Pool = field(default_factory=lambda: Pool(unit_rows=2048))
-
-
-@dataclass(frozen=True, kw_only=True)
-class Generate:
-    """How images are generated from the captions of a source without images."""
-
-    operator: GenerateImages  # The endpoint and the settings for generating images.
-    # The workers that request images. They process `unit_rows` rows as a single batch.
-    pool: Pool = field(default_factory=lambda: Pool(unit_rows=32))
-
-
-@dataclass(frozen=True, kw_only=True)
-class Evaluate:
-    """What ``nextscale model evaluate`` measures besides the held-out loss."""
-
-    # Operators that rate each generated image, such as `similarity` and `judge`. They receive its
-    # prompt as `caption`. The default is `similarity` if the recipe has an encoder.
-    operators: tuple[NamedOperator, ...] | None = None
-    # Import path (`module:name`) of a custom metric. The function receives images and prompts, and
-    # returns a dict that maps each metric's name to one number per image.
-    function: str = ""
-    # The image encoder whose features measure distances between images. The default is the recipe's
-    # encoder, or else a bundled model.
-    encoder: ImageFeatures | None = None
-    num_documents: int = 2_000  # Maximum number of documents on which the losses are computed.
-    # Maximum number of held-out images, and of the images that are generated from their prompts.
-    num_images: int = 200
-    # Maximum number of training images that are searched for a generated image's nearest neighbour.
-    num_training_images: int = 10_000
-
-    def __post_init__(self) -> None:
-        check_range(self, ("num_documents", "num_images", "num_training_images"), 4)
-        if self.function:
-            load(self.function)  # This raises ValueError if the import path is wrong.
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -300,10 +141,6 @@ class Recipe:
     hold_out_by: str | None = None
     # The visual tokenizer, by default `latent`. The documents' images are cropped to its sizes.
     tokenizer: NamedTokenizer = field(default_factory=_Unnamed)
-    # Set automatically to whether the recipe names its `tokenizer`.
-    names_tokenizer: bool = True
-    # Set automatically by a mixture that packs another level: the level that the recipe states.
-    own_level: int | None = None
     tokenize: Tokenize | None = None  # How documents are converted to text ids and visual codes.
     pack: Pack | None = None  # How tokenized documents are packed into training sequences.
     # A run stops before it loses a larger fraction of the samples of the dataset, its packs or an
@@ -315,11 +152,15 @@ class Recipe:
     prices: Prices = field(default_factory=Prices)  # Prices of resources, for the cost of a run.
     # Number of days for which a replaced version of a table is kept before it is deleted.
     keep_versions_days: float = KEEP_DAYS
-    as_of: str | None = None  # Set automatically to the tag in `RECIPE@TAG`.
     # Settings for training on this dataset: all keys of a `decoder_training` recipe except `packs`.
     train: dict[str, Any] | None = None
     # What `nextscale model evaluate` measures besides the held-out loss.
     evaluate: Evaluate = field(default_factory=Evaluate)
+
+    as_of: str | None = derived(None)  # The tag in `RECIPE@TAG`.
+    names_tokenizer: bool = derived(True)  # Whether the recipe names its `tokenizer`.
+    # The level that the recipe states, if a mixture packs another level.
+    own_level: int | None = derived(None)
 
     def __post_init__(self) -> None:
         """Validate the recipe, and fill in the settings that follow from others."""
@@ -340,8 +181,10 @@ class Recipe:
 
         self._configure_media_phase()
         self._check_num_frames()
-        self._use_given_embeddings()
-        self._reject_references()
+        sources = with_given_embeddings(self.sources, self.listed_operators)
+        object.__setattr__(self, "sources", sources)
+        decide = with_reference_rule(self.decide, self.sources, self.duplicates)
+        object.__setattr__(self, "decide", decide)
         self._use_encoder()
         self._use_tokenizer()
 
@@ -349,9 +192,10 @@ class Recipe:
             self.score_operators(group)  # This raises if an operator does not suit the modality.
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
             raise ConfigError("pack.cost_model is `trained`: add a `train` section")
-        self._check_hold_out()
-        self._check_noise_variants()
-        self._check_level()
+        check_range(self, ("hold_out",), 0, 0.5)
+        check_hold_out(self.hold_out, self.hold_out_by, has_scores=bool(self.scores))
+        check_noise_variants(self.tokenize, self.pack, self.decide, self.noise_rates)
+        check_level(self.tokenize, self.level)
 
     def __repr__(self) -> str:
         """Return a summary. `dataclasses.asdict` returns all values."""
@@ -413,34 +257,6 @@ class Recipe:
                 "`generate` needs sources of kind `parquet` with captions, which become images"
             )
 
-    def _use_given_embeddings(self) -> None:
-        """Tell the sources which published embeddings to keep, because they drop all others."""
-        operators = [operator for group in self.scores for operator in group.operators]
-        names = tuple(
-            operator.given
-            for operator in operators
-            if isinstance(operator, ImageEmbedding) and operator.given
-        )
-        for operator in operators if names else ():
-            if isinstance(operator, ReferenceImages) and "embedding" in operator.by:
-                raise ConfigError(
-                    f"reference images do not have the given `{names[0]}`: set `by: [file, hash]`"
-                )
-        sources = tuple(replace(source, vector_columns=names) for source in self.sources)
-        object.__setattr__(self, "sources", sources)
-
-    def _reject_references(self) -> None:
-        """Add a first rule that rejects the samples of all sources with ``reference``."""
-        rules = tuple(rule for rule in self.decide.rules if rule.name != REFERENCE_RULE)
-        names = [literal(source.name) for source in self.sources if source.reference]
-        if names and (self.duplicates is None or len(names) == len(self.sources)):
-            raise ConfigError(
-                f"source {names[0]} is a `reference`: add `duplicates` and a source with new data"
-            )
-        if names:
-            rules = (Rule(name=REFERENCE_RULE, keep=f"source NOT IN ({', '.join(names)})"), *rules)
-        object.__setattr__(self, "decide", replace(self.decide, rules=rules))
-
     def _use_encoder(self) -> None:
         """Pass the recipe's encoder to the operators, and fill in model-specific thresholds."""
 
@@ -463,16 +279,9 @@ class Recipe:
         rules = with_threshold(self.decide.rules, self.model_of("caption_similarity"))
         object.__setattr__(self, "decide", replace(self.decide, rules=rules))
 
-        if self.duplicates is None:
-            return
-        searches: dict[str, Any] = {}
-        for kind, search in self.duplicates.embedding_kinds.items():
-            if not search.threshold:
-                name = "candidate" if kind == "cropped" else "duplicate"
-                setting = f"duplicates.{kind}.threshold"
-                threshold = default_threshold(self.model_of("embedding"), name, setting)
-                searches[kind] = replace(search, threshold=threshold)
-        object.__setattr__(self, "duplicates", replace(self.duplicates, **searches))
+        if self.duplicates is not None:
+            duplicates = with_embedding_thresholds(self.duplicates, self.model_of("embedding"))
+            object.__setattr__(self, "duplicates", duplicates)
 
     def _use_tokenizer(self) -> None:
         """Pass the tokenizer to `tokenize.operator`, and check that it supports the resolutions."""
@@ -595,55 +404,6 @@ class Recipe:
     def index_kind(self, source: Source) -> Tables:
         """Return the kind of table that lists a source. Links are not samples yet."""
         return Tables.LINKS if self.media_phase(source) else Tables.SAMPLES
-
-    def _check_hold_out(self) -> None:
-        """Raise ConfigError if the settings of the validation split are invalid."""
-        check_range(self, ("hold_out",), 0, 0.5)
-        if self.hold_out and not self.scores:
-            raise ConfigError(
-                f"hold_out is {self.hold_out}, but without scores, duplicates of held-out files "
-                "cannot be found: add a score group, or remove `scores`"
-            )
-        if self.hold_out_by is not None:
-            if not self.hold_out:
-                raise ConfigError("hold_out_by is set, but hold_out is 0: raise hold_out")
-            check_expression(self.hold_out_by, rule_columns(), "hold_out_by")
-
-    def _check_noise_variants(self) -> None:
-        """Raise ConfigError if the noise variants (token tables) would be equal or unused."""
-        if self.tokenize is None or self.tokenize.noise_variants == 1:
-            return
-
-        noise_variants = self.tokenize.noise_variants
-        operator = self.tokenize.operator
-        rates = {name: getattr(operator, name) for name in self.noise_rates}
-        # Each kind of tokenizer has one setting that turns off the noise, whatever the rates are.
-        # It then replaces the rates as a rate of 0, so that the error below names it as the cause.
-        if operator.tokenizer.bitwise and not operator.max_flipped:
-            rates = {"max_flipped": 0.0}
-        elif not operator.tokenizer.bitwise and operator.top_k == 1:
-            rates = {"top_k": 0.0}
-        if not any(rates.values()):
-            cause = " and ".join(f"tokenize.operator.{name}" for name in rates) or "the media"
-            raise ConfigError(
-                f"tokenize.noise_variants is {noise_variants}, but {cause} adds no noise, so that "
-                "all would be equal: set noise_variants to 1"
-            )
-
-        if self.pack and self.pack.repeats == 1 and self.decide.balance is None:
-            raise ConfigError(
-                f"tokenize.noise_variants is {noise_variants}, but every document is packed once: "
-                f"set pack.repeats to {noise_variants}, or noise_variants to 1"
-            )
-
-    def _check_level(self) -> None:
-        """Raise ConfigError if the tokens need larger images than the documents store."""
-        if self.tokenize and self.level and self.tokenize.operator.level > self.level:
-            raise ConfigError(
-                f"tokenize.operator.level is {self.tokenize.operator.level}, but the documents "
-                f"store images of resolution {self.level}: raise documents.level, or lower the "
-                "other"
-            )
 
     @property
     def noise_rates(self) -> tuple[str, ...]:
@@ -846,56 +606,6 @@ class Recipe:
             if pool is not None and not (curate_only and section.name == "tokenize"):
                 pools[section.name] = pool
         return pools
-
-
-def with_threshold(rules: tuple[Rule, ...], model: str) -> tuple[Rule, ...]:
-    """Replace `$caption_threshold` in the rules by the caption similarity threshold of a model.
-
-    Raises ConfigError if a rule uses the placeholder, but no threshold is known for the model.
-    """
-    placeholder = "$caption_threshold"
-
-    def fill(rule: Rule) -> Rule:
-        if rule.keep is None or placeholder not in rule.keep:
-            return rule
-        value = default_threshold(model, "caption", f"rule `{rule.name}`: {placeholder}")
-        return replace(rule, keep=rule.keep.replace(placeholder, str(value)))
-
-    return tuple(fill(rule) for rule in rules)
-
-
-def with_media(sources: object, media: str) -> object:
-    """Add the recipe's ``media`` to each source that is a dict and does not set its own."""
-    if not isinstance(sources, list | tuple):
-        return sources
-    return [
-        {"media": media, **source} if isinstance(source, dict) else source for source in sources
-    ]
-
-
-def with_level(tokenize: object, documents: object) -> object:
-    """Give the section ``tokenize`` the level of ``documents``, unless it sets its own.
-
-    Only a ``tokenize`` that is still a dict can lack a level.
-    """
-    level = getattr(documents, "level", None)
-    if isinstance(documents, dict):
-        level = documents.get("level")
-    if not isinstance(level, int) or not isinstance(tokenize, dict):
-        return tokenize
-    operator = tokenize.get("operator", {})
-    if not isinstance(operator, dict):
-        return tokenize
-    return tokenize | {"operator": {"level": level, **operator}}
-
-
-def check_unique(kind: str, names: Iterable[str]) -> None:
-    """Raise ConfigError if a name appears twice."""
-    seen: set[str] = set()
-    for name in names:
-        if name in seen:
-            raise ConfigError(f"duplicate {kind} name `{name}`: rename one")
-        seen.add(name)
 
 
 def score_schemas(recipe: Recipe) -> list[pa.Schema]:

@@ -28,7 +28,8 @@ from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
 from nextscale.pipelines.sources.source import Source
 
 # The ends of a clip may contain a transition or frames of another shot. They have no candidates for

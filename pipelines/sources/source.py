@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Literal, Protocol
 
 import pyarrow as pa
 
-from nextscale.infra.config import check_range
+from nextscale.infra.config import check_range, derived
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import Content, sample_id
@@ -158,8 +158,8 @@ class Source(TableOptions):
     # Set automatically to the recipe's workspace, which stores downloaded images. If the workspace
     # lies inside `path`, its files are not listed as samples.
     workspace: str = ""
-    # Set automatically to the embeddings that the recipe takes from the data (`given`).
-    vector_columns: tuple[str, ...] = ()
+    # The embeddings that the recipe takes from the data (`given`).
+    vector_columns: tuple[str, ...] = derived(())
     # Whether the source is only compared with. Its samples are never kept, but their duplicates in
     # other sources are flagged.
     reference: bool = False

@@ -11,7 +11,8 @@ from nextscale.operators.text.minhash import Minhash
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.pipelines.decisions.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.sources.first_samples import (
     first_media,
 )

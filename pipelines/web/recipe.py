@@ -13,7 +13,8 @@ from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_text import WebText
 from nextscale.pipelines.decisions.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:

@@ -8,7 +8,7 @@ from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing.calibration import Calibration, FittedCoefficients, write_calibration
 from nextscale.packing.cost import PRESETS, Coefficients, ModelShape, flop_coefficients, qwen2_5
 from nextscale.packing.cost_model import check_cost_model, cost_coefficients
-from nextscale.pipelines.recipes.recipe import Pack
+from nextscale.pipelines.recipes.sections import Pack
 
 VOCABULARY = Vocabulary(num_codes=64, text_size=234)
 SHAPE = ModelShape(64, 2, 4, 2, 16, 128, VOCABULARY)

@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
-from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.run import check as check_recipe
 from nextscale.pipelines.run import curate as run_curate
 from nextscale.pipelines.sources.source import Source

@@ -22,7 +22,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.plan import guard
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe, recipe_class
-from nextscale.pipelines.recipes.recipe import Pack
+from nextscale.pipelines.recipes.sections import Pack
 from nextscale.pipelines.run import curate, outdated_tables, require_pools
 from nextscale.pipelines.sources.listing import Listing
 from nextscale.pipelines.sources.registry import MODALITIES

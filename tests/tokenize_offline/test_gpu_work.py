@@ -25,7 +25,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.edits.recipe import PairRecipe
 from nextscale.pipelines.engine.unit_reader import split_batches
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import Tokenize
+from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases

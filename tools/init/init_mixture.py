@@ -12,7 +12,8 @@ from nextscale.pipelines.mixtures.checks import load_recipes
 from nextscale.pipelines.mixtures.recipe import default_seed, load_mixture
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.recipes.recipe import PackOptions, Recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import PackOptions
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.tools.init.init import NewRecipe, new_file
 from nextscale.tools.init.init_sources import path_from, to_name

@@ -11,7 +11,8 @@ from nextscale.infra.tables.records import TableRecord, load_record, load_varian
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import TableAction, materialize
-from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.extract_codes.known_codes import find_known
 from nextscale.tokenize_offline import text

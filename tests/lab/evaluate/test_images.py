@@ -7,7 +7,7 @@ import pytest
 
 from nextscale.lab.evaluate.images import ImageMeasures
 from nextscale.operators.image.aesthetics import Aesthetics
-from nextscale.pipelines.recipes.recipe import Evaluate
+from nextscale.pipelines.recipes.sections import Evaluate
 from tests.simulated_gpu import simulate_gpu
 
 

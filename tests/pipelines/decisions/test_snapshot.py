@@ -26,7 +26,8 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided, rules
 from nextscale.pipelines.decisions.waivers import WAIVERS
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import ScoreGroup
 
 
 def test_the_snapshot_has_the_rules_of_the_run_and_not_of_the_recipe(curated: ImageRecipe) -> None:

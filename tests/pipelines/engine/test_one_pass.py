@@ -29,7 +29,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.run import outdated_tables
 from nextscale.pipelines.sources import document_pixels, media_files
 from nextscale.pipelines.stages.context import Run

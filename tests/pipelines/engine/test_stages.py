@@ -47,7 +47,7 @@ from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import Work
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.score import score_source

@@ -25,7 +25,7 @@ from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.recipes.images import ImageDocuments
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import Pack
+from nextscale.pipelines.recipes.sections import Pack
 from nextscale.pipelines.recipes.videos import Frames
 from nextscale.pipelines.stages.select_frames import frame_operators
 from tests.chat_server import MODEL, chat_server, completion

@@ -1,6 +1,7 @@
 """Editors get a schema that accepts every recipe of the project and rejects misspelled keys."""
 
 import json
+import re
 from pathlib import Path
 
 import jsonschema
@@ -82,3 +83,9 @@ def test_the_schema_has_the_descriptions_and_defaults_of_fields(validator):
     assert image["documents"]["properties"]["jpeg_quality"]["default"] == 95
     caption = image["captions"]["properties"]["operator"]["properties"]
     assert "an OpenAI-compatible endpoint" in caption["engine"]["description"]
+
+
+def test_the_schema_does_not_offer_derived_settings():
+    keys = set(re.findall(r'"(\w+)": ', json.dumps(recipe_schema())))
+    assert "hold_out" in keys
+    assert not keys & {"as_of", "names_tokenizer", "own_level", "vector_columns"}

@@ -17,7 +17,7 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.checks.inputs import reads_given_captions
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
-from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.sources import first_samples as sources
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import index_phase

@@ -18,7 +18,8 @@ from nextscale.operators.operator import Operator
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
-from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.summary.counts import frames_of
 from nextscale.pipelines.summary.funnel import STALE, distributions, funnel, text_table, topics
 from nextscale.tools.reports.stats import stats_lines

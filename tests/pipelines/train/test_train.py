@@ -8,7 +8,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import Tokenize
+from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.train.train import train_packs
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

@@ -29,7 +29,8 @@ from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.operator import apply
 from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
-from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.stages.score.score import group_spec
 from nextscale.tools.pages.html import clean
 from nextscale.tools.reports.search.embeddings import part_paths, read_ids, read_vectors

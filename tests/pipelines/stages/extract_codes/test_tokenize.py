@@ -26,7 +26,7 @@ from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import Tokenize
+from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
 from nextscale.tokenize_offline import checkpoint

@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.stages.context import Curated
 from nextscale.pipelines.stages.recaption.images import caption_phase

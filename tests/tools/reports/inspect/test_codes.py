@@ -27,7 +27,8 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
