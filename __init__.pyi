@@ -38,10 +38,10 @@ from .packing.tensors import pack_tensors as pack_tensors
 from .packing.tensors import sequence_tensors as sequence_tensors
 from .pipelines.conversations.recipe import ConversationRecipe as ConversationRecipe
 from .pipelines.decisions.balance import Balance as Balance
-from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
 from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
+from .pipelines.decisions.settings import Decide as Decide
 from .pipelines.edits.recipe import PairRecipe as PairRecipe
 from .pipelines.engine.pool import Pool as Pool
 from .pipelines.ray_data.conditions import filter_rows as filter_rows

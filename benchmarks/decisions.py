@@ -26,8 +26,9 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.topics import Topics
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, score_schema
-from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.decide import Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 

@@ -24,6 +24,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import decide
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -92,13 +93,11 @@ def measure_decisions(storage: Storage, table: Table) -> TableRecord:
         return materialize(storage, table)
     if table.stage == "decisions":
         rules = (*table.config.rules, Rule(name="best", top=0.5, by="aesthetic"))
-        config = decide.Decide(rules=rules, balance=Balance(cap=20_000))
+        config = Decide(rules=rules, balance=Balance(cap=20_000))
         with measure("decisions with `top` and `balance`"):
             materialize(storage, replace(table, dataset="best", config=config))
         with measure("decisions without duplicates"):
-            config = decide.Decide(
-                rules=tuple(r for r in table.config.rules if r.name != "duplicate")
-            )
+            config = Decide(rules=tuple(r for r in table.config.rules if r.name != "duplicate"))
             materialize(storage, replace(table, dataset="plain", config=config))
     with measure(table.stage):
         return materialize(storage, table)

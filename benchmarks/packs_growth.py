@@ -26,10 +26,11 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.schema import DECISIONS, SAMPLES, TOKENS, digest
+from nextscale.infra.schema import SAMPLES, TOKENS, digest
 from nextscale.infra.sequence.layout import Image, Text, count
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.best_fit import MIN_COMPILED, best_fit
 from nextscale.packing.cost import flop_coefficients, qwen2_5

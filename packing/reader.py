@@ -16,11 +16,9 @@ import logging
 import os
 import sys
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache, cached_property, partial
+from functools import cache, cached_property
 from importlib.util import find_spec
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -28,18 +26,17 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import (
     Pack,
     Packs,
-    decode_pack,
-    fetch_pack,
     identify_shards,
     protect_loader_worker,
     with_prompts_of_epoch,
 )
+from nextscale.packing.ranks import find_rank, find_worker, has_process_group
+from nextscale.packing.read_ahead import read_ahead
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch
@@ -139,7 +136,7 @@ class PackStream(IterableDataset[Pack]):
         self.packs = packs
         self.micro_steps = micro_steps
         self._is_rank_given = rank is not None
-        self._set_rank(*_find_rank(rank, num_ranks))
+        self._set_rank(*find_rank(rank, num_ranks))
         if not 0 <= epoch < _MAX_EPOCHS:
             raise ValueError(f"epoch is {epoch}: use 0 or more")
         if not 0 <= packs_consumed <= packs.num_packs:
@@ -208,13 +205,13 @@ class PackStream(IterableDataset[Pack]):
 
     def _update_rank(self) -> None:
         """Follow a process group that has started after the stream was created or copied."""
-        if not self._is_rank_given and (_has_process_group() or self._num_ranks == 1):
-            self._set_rank(*_find_rank(None, None))
+        if not self._is_rank_given and (has_process_group() or self._num_ranks == 1):
+            self._set_rank(*find_rank(None, None))
 
     def _check_given_rank(self) -> None:
         """Raise ValueError if all processes are data-parallel, but this one has another's rank."""
-        if self._is_rank_given and _has_process_group():
-            rank, num_ranks = _find_rank(None, None)
+        if self._is_rank_given and has_process_group():
+            rank, num_ranks = find_rank(None, None)
             if num_ranks == self._num_ranks and rank != self._rank:
                 raise ValueError(
                     f"rank is {self._rank}, but this process is rank {rank} of {num_ranks}: leave "
@@ -373,7 +370,7 @@ class PackStream(IterableDataset[Pack]):
             return start
         if chosen == start.epoch + 1 and self._is_at_end(start, start.epoch_size):
             # The loader continues with the worker after the one that has yielded the last pack.
-            worker_id, num_workers = _find_worker()
+            worker_id, num_workers = find_worker()
             turn = -self._count_remaining(start, start.epoch_size) % num_workers
             return _Position(chosen, 0, num_packs, micro_step=turn - worker_id)
         if chosen == start.epoch - 1 and _is_at_beginning(start):
@@ -424,7 +421,7 @@ class PackStream(IterableDataset[Pack]):
     def _count_remaining(self, position: _Position, num_packs: int | None = None) -> int:
         """Return the micro-steps from this worker's next one to the end, or 0 or less after it."""
         num_unread = (num_packs or self.packs.num_packs) - position.packs_consumed
-        worker_id, _ = _find_worker()
+        worker_id, _ = find_worker()
         num_micro_steps = num_unread // self.packs_per_step * self.micro_steps
         return num_micro_steps - position.micro_step - worker_id
 
@@ -434,7 +431,7 @@ class PackStream(IterableDataset[Pack]):
 
     def _has_last_pack(self, position: _Position) -> bool:
         """Return whether the rank's last pack of the epoch belongs to this process."""
-        _, num_workers = _find_worker()
+        _, num_workers = find_worker()
         return (self._count_remaining(position) - 1) % num_workers == 0
 
     def _find_start(self, pass_key: int = 0) -> _Position:
@@ -491,7 +488,7 @@ class PackStream(IterableDataset[Pack]):
 
     def _start_worker(self, pass_key: int) -> Iterator[Pack]:
         """Return a loader worker's packs. The worker with the last pack advances the epoch."""
-        worker_id, num_workers = _find_worker()
+        worker_id, num_workers = find_worker()
         generation = int(self._progress[_GENERATION])
         is_resumed = self._is_resumed
         self._is_resumed = False
@@ -525,7 +522,7 @@ class PackStream(IterableDataset[Pack]):
     def _read_packs(self, packs: Packs, start: _Position) -> Iterator[Pack]:
         """Yield this process's packs from ``start`` to the end of the epoch."""
         # The loader takes packs from its W workers in turn, so each yields every W-th pack.
-        worker_id, num_workers = _find_worker()
+        worker_id, num_workers = find_worker()
         first = start.micro_step + worker_id
         micro_steps = range(first, first + self._count_remaining(start), num_workers)
         pack_numbers = self._numbers_at(start, micro_steps)
@@ -564,15 +561,9 @@ class PackStream(IterableDataset[Pack]):
         self._progress[_FINISHED_GENERATION] = generation
 
 
-def _find_worker() -> tuple[int, int]:
-    """Return this loader worker's id and the number of workers, or (0, 1) outside of a worker."""
-    worker = get_worker_info()
-    return (0, 1) if worker is None else (worker.id, worker.num_workers)
-
-
 def _is_at_beginning(position: _Position) -> bool:
     """Return whether this process has not read a pack of the epoch yet."""
-    worker_id, num_workers = _find_worker()
+    worker_id, num_workers = find_worker()
     return position.packs_consumed == 0 and position.micro_step + worker_id < num_workers
 
 
@@ -591,69 +582,3 @@ def _watch_forks() -> None:
             stream._claim_slots()
 
     os.register_at_fork(before=claim_all)
-
-
-def _has_process_group() -> bool:
-    """Return whether ``torch.distributed`` has been initialised."""
-    if torch is None:
-        return False
-    return torch.distributed.is_available() and torch.distributed.is_initialized()
-
-
-def _find_rank(rank: int | None, num_ranks: int | None) -> tuple[int, int]:
-    """Return the given rank and number of ranks, or else those of PyTorch. Raises ValueError."""
-    if rank is not None and num_ranks is not None:
-        return rank, num_ranks
-    if rank is not None or num_ranks is not None:
-        raise ValueError(f"rank is {rank} and num_ranks is {num_ranks}: set both or neither")
-    if _has_process_group():
-        return torch.distributed.get_rank(), torch.distributed.get_world_size()
-
-    # The launchers of PyTorch, Slurm and Open MPI set these variables.
-    for name in ("WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
-        if os.environ.get(name, "1") not in ("", "1"):
-            raise ValueError(
-                f"{name} is {os.environ[name]}, but the rank is unknown: create the stream after "
-                "`torch.distributed.init_process_group`, or set `rank` and `num_ranks`"
-            )
-    return 0, 1
-
-
-def read_ahead(
-    packs: Packs, numbers: Iterable[int], prefetch: int, on_error: str = "raise"
-) -> Iterator[Pack]:
-    """Yield packs in the given order, while threads fetch the following ones.
-
-    Args:
-        packs: The result of `open_packs`.
-        numbers: The numbers of the packs to read.
-        prefetch: The number of packs to fetch ahead. 0 uses no threads.
-        on_error: For a damaged pack, "raise" raises PackError, and "skip" yields an empty Pack
-            with its ``error``.
-    """
-
-    def decode(i: int, fetch: Callable[[], bytes]) -> Pack:
-        try:
-            return decode_pack(packs, i, fetch())
-        except PackError as error:
-            if on_error == "raise":
-                raise
-            return Pack(i, error=str(error))
-
-    if not prefetch:
-        yield from (decode(i, partial(fetch_pack, packs, i)) for i in numbers)
-        return
-
-    # Threads only fetch and hash. Decoding holds the GIL, so it would not benefit from them.
-    pending: deque[tuple[int, Future[bytes]]] = deque()
-    with ThreadPoolExecutor(prefetch) as pool:
-        try:
-            for i in numbers:
-                pending.append((i, pool.submit(fetch_pack, packs, i)))
-                if len(pending) > prefetch:
-                    oldest, future = pending.popleft()
-                    yield decode(oldest, future.result)
-            yield from (decode(i, future.result) for i, future in pending)
-        finally:  # The caller may stop iterating early.
-            for _, future in pending:
-                future.cancel()

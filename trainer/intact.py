@@ -12,7 +12,8 @@ from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.segments import is_in_range
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Pack, Packs, read_pack
-from nextscale.packing.reader import PackStream, read_ahead
+from nextscale.packing.read_ahead import read_ahead
+from nextscale.packing.reader import PackStream
 
 _REMOTE_FETCHES = 16  # Parallel reads from a remote store. For a local disk, one thread is fastest.
 

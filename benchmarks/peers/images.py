@@ -70,9 +70,10 @@ def nextscale_default(folder: str) -> Work:
 def curate_with(folder: str, *operators: Any) -> Work:
     """Index, scores, duplicates and decisions as tables on disk, computed by phases on Ray."""
     from nextscale.infra.cluster import session
-    from nextscale.pipelines.decisions.decide import Decide, Decision
+    from nextscale.pipelines.decisions.decide import Decision
     from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
     from nextscale.pipelines.decisions.rules import Rule
+    from nextscale.pipelines.decisions.settings import Decide
     from nextscale.pipelines.engine.pool import Pool
     from nextscale.pipelines.engine.table import materialize
     from nextscale.pipelines.recipes.images import ImageRecipe

@@ -18,27 +18,27 @@ from nextscale.infra.schema import (
     AMENDMENTS,
     CANDIDATE,
     CAPTIONS,
-    COMPARISONS,
     CONTENTS,
-    DECISIONS,
     DOCUMENTS,
-    DROPPED,
-    DUPLICATES,
-    EVALUATIONS,
     FEATURES,
     FRAMES,
-    HELD_OUT,
     LABELS,
-    OUTCOMES,
     SAMPLES,
     TEXTS,
     TOKENS,
-    TRAININGS,
     column,
     unit_and_meaning,
 )
 from nextscale.infra.sql import training
 from nextscale.infra.sql.view_columns import RENAMED, WIDENED
+from nextscale.infra.tables.decision_schemas import (
+    DECISIONS,
+    DROPPED,
+    DUPLICATES,
+    HELD_OUT,
+    OUTCOMES,
+)
+from nextscale.infra.tables.model_schemas import COMPARISONS, EVALUATIONS, TRAININGS
 from nextscale.operators.operator import NamedOperator
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.operators.video.shots import Shots

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from nextscale.infra.schema import COMPARISONS, TRAININGS
+from nextscale.infra.tables.model_schemas import COMPARISONS, TRAININGS
 from nextscale.infra.tables.names import Tables
 from nextscale.lab.compare.arms import Arm
 from nextscale.lab.compare.experiment import Experiment

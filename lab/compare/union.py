@@ -10,16 +10,17 @@ from functools import cached_property, partial
 
 import pyarrow as pa
 
-from nextscale.infra.schema import DECISIONS
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.lab.compare.variants import Variant
-from nextscale.pipelines.decisions.decide import Decide, Decision
+from nextscale.pipelines.decisions.decide import Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.table import Table, load_existing, materialize
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
 from nextscale.pipelines.plan.guard import Guard

@@ -15,11 +15,12 @@ import numpy as np
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.intervals import Estimate, estimate_mean, estimate_mmd
-from nextscale.infra.schema import EVALUATIONS, digest
+from nextscale.infra.schema import digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.catalog_file import write_catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.model_schemas import EVALUATIONS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, row_spec
 from nextscale.lab.evaluate.held_out_loss import Key, held_out_losses, read_packed

@@ -18,8 +18,8 @@ from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.decisions.balance import check_topics
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, duplicate_columns, rule_columns
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import RULES_GATE, check_condition
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.phase_spec import check_reads
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas

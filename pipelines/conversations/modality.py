@@ -6,7 +6,7 @@ from typing import Any
 
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.texts.messages import Message, MessageImage
+from nextscale.pipelines.texts.message import Message, MessageImage
 from nextscale.pipelines.texts.modality import Chats
 from nextscale.pipelines.web.modality import Interleaved
 

@@ -20,24 +20,23 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache, cached_property, partial
-from itertools import chain, takewhile
-from typing import Any, ClassVar, Literal, NamedTuple
+from itertools import chain
+from typing import Any, Literal, NamedTuple
 
 import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 import xxhash
 
-from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, FORGOTTEN, LEFT_OUT, NO_CLIP, OVERRIDE, digest
-from nextscale.infra.sequence.schedules import Size
+from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, NO_CLIP, OVERRIDE, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import (
     Part,
@@ -47,15 +46,20 @@ from nextscale.infra.tables.records import (
     load_record,
     row_spec,
 )
-from nextscale.pipelines.decisions import balance
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import (
     CONTENT_SQL,
-    SAMPLE_COLUMNS,
     ScoredPart,
     duplicates_in,
     has_override_sql,
     scores_and_topic_sql,
+)
+from nextscale.pipelines.decisions.part_scans import (
+    batch_arguments,
+    count_rows,
+    fetch_rows,
+    map_parts,
+    scan_parts,
 )
 from nextscale.pipelines.decisions.quota import (
     draw_sql,
@@ -67,8 +71,9 @@ from nextscale.pipelines.decisions.quota import (
     stratum_sql,
 )
 from nextscale.pipelines.decisions.ranks import Scan, find_ranked_rows
-from nextscale.pipelines.decisions.rules import Rule, check_rule, check_topic, failure_sql
-from nextscale.pipelines.decisions.values import VERSION, value_sql
+from nextscale.pipelines.decisions.rules import Rule, failure_sql
+from nextscale.pipelines.decisions.settings import Decide, Selection, Usability
+from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.decisions.waivers import (
     BALANCE_SPEC,
     HAS_WHERE,
@@ -79,15 +84,10 @@ from nextscale.pipelines.decisions.waivers import (
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table
-from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
 
-MIN_PARTS_FOR_TASKS = 32  # Fewer parts are decided faster than workers can start.
-# Opening a DuckDB connection takes longer than deciding a small part, so small parts share a task.
-ROWS_PER_TASK = 50_000  # A task gets no further part once it has this many rows.
-MAX_PARTS_PER_TASK = 16  # Many tiny parts still spread over several workers.
 TOO_SMALL = "too_small_for_level"  # The reason for the images that a selection cannot use.
 OWN_FINGERPRINT = "own_fingerprint"  # The metadata key of `Decision.own_fingerprint`.
 # In the metadata of dropped images, this key has a hash of the copies in each part that has any.
@@ -97,86 +97,6 @@ RELATIVE_RULES = "relative_rules"  # The metadata key of `Decision.relative_rule
 Cuts = dict[str, list[list[Any]]]
 """The last kept rows of each rule with ``top``: [score, sample_id] or [score, group, sample_id]."""
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Decide:
-    """The rules of a dataset, and how its topics are balanced."""
-
-    not_in_output: ClassVar[tuple[str, ...]] = ("hold_cuts",)
-    version: ClassVar[int] = VERSION + 1
-
-    # Filter rules, which apply in order, except that those which need no media come first. The
-    # first rule that a sample fails is the reason for its rejection.
-    rules: tuple[Rule, ...] = ()
-    # Resampling of topics among the samples that pass all rules. With null, nothing is balanced.
-    balance: Balance | None = None
-    # Keep the cut-offs of rules with `top` when the dataset grows, so that they reject no earlier
-    # sample. Set it to false once to recompute them from all rows.
-    hold_cuts: bool = False
-
-    def __post_init__(self) -> None:
-        names = [rule.name for rule in self.rules]
-        for name in names:
-            if names.count(name) > 1:
-                raise ConfigError(f"duplicate rule name `{name}`: rename one")
-
-    @property
-    def topic(self) -> str:
-        """The SQL expression for a row's topic: ``balance.by``, or else the column ``topic``."""
-        return f"{value_sql(self.balance.by if self.balance else 'topic')}::VARCHAR"
-
-    @cached_property
-    def balance_spec(self) -> str | None:
-        """A hash of the settings and the version of resampling, or None without resampling."""
-        if self.balance is None:
-            return None
-        return row_spec({"balance": self.balance, "version": balance.VERSION})
-
-    @cached_property
-    def early_rules(self) -> tuple[Rule, ...]:
-        """The validated rules that need no media, and that can apply first without another result.
-
-        A rule after one with ``top`` would move its cut-off.
-        """
-        rules = takewhile(lambda rule: rule.top is None, self.rules)
-        return tuple(rule for rule in rules if rule.columns and rule.columns <= {*SAMPLE_COLUMNS})
-
-    @property
-    def applied_rules(self) -> tuple[Rule, ...]:
-        """All rules in the order in which they apply. Those with ``top`` keep their positions."""
-        return (*self.early_rules, *(rule for rule in self.rules if rule not in self.early_rules))
-
-    def check(self, columns: pa.Schema) -> None:
-        """Raise ConfigError if a rule cannot be applied to these columns."""
-        for rule in self.rules:
-            check_rule(rule, columns)
-        if self.hold_cuts and self.balance and not any(rule.top for rule in self.rules):
-            raise ConfigError(
-                "decide.hold_cuts only holds the cut-offs of rules with `top`, and not the "
-                "selection of `balance`: remove it. Packs keep their samples without it"
-            )
-        if self.balance:
-            check_topic(self.balance.by, columns, "decide.balance.by")
-
-
-class Usability(NamedTuple):
-    """What resampling knows about the documents that a sample can become."""
-
-    # An SQL condition. Other samples cannot become any document, and are not resampled.
-    counted: str = "true"
-    max_cropped: float | None = None  # The setting of `documents`, if each sample has one size.
-    level: int = 0  # The recipe's level. More pixels than it needs do not count.
-
-
-@dataclass(frozen=True)
-class Selection:
-    """A set of packs that selects its own samples from a dataset."""
-
-    name: str
-    level: int = 0  # Only samples that reach this level are selected.
-    rules: tuple[Rule, ...] = ()  # They follow the dataset's rules, and outrank all overrides.
-    sizes: tuple[Size, ...] = ()  # The tokenizer's sizes at the level, unless they are the paper's.
 
 
 @dataclass(frozen=True)
@@ -381,7 +301,7 @@ def _part_fingerprints(
     # Only the used columns are hashed. New copies change the group sizes in nearly all parts, but
     # rules rarely read the sizes.
     tasks = ((used_duplicate_columns(part),) for part in parts)
-    duplicate_digests = _map_parts(con, storage, _digest_columns, tasks, _count_rows(parts))
+    duplicate_digests = map_parts(con, storage, _digest_columns, tasks, count_rows(parts))
     return [
         digest(rules_digest, part.place.origin, *part.versions, duplicate_digest)
         for part, duplicate_digest in zip(parts, duplicate_digests, strict=True)
@@ -435,67 +355,15 @@ def _update_parts(
         return files, query, pa.concat_tables(map(waivers, numbers))
 
     # Planning the query takes longer than applying it to a small part.
-    batches = list(_batch_arguments(outdated, _count_rows(outdated.values())))
+    batches = list(batch_arguments(outdated, count_rows(outdated.values())))
     sizes = [sum(outdated[number].num_rows for number in batch) for batch in batches]
     tasks = map(describe_batch, batches)
-    results = _map_parts(con, storage, _write_parts, tasks, sizes, cut_tables)
+    results = map_parts(con, storage, _write_parts, tasks, sizes, cut_tables)
     for written in chain.from_iterable(results):
         stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
     progress.close()
     return tuple(stored_parts[fingerprint] for fingerprint in fingerprints)
-
-
-def _map_parts[T](
-    con: duckdb.DuckDBPyConnection,
-    storage: Storage,
-    work: Callable[..., T],
-    arguments: Iterable[tuple[Any, ...]],
-    sizes: Collection[int],
-    tables: Iterable[str] = (),
-) -> Iterator[T]:
-    """Yield ``work(con, storage, *values)`` for the ``arguments`` of parts with these ``sizes``.
-
-    Many parts are processed by tasks. Each task has its own DuckDB connection, with a copy of the
-    small ``tables`` in ``con``.
-    """
-    if len(sizes) < MIN_PARTS_FOR_TASKS:
-        return (work(con, storage, *values) for values in arguments)
-    table_rows = {name: con.table(name).to_arrow_table() for name in tables}
-    tasks = ((storage, table_rows, work, batch) for batch in _batch_arguments(arguments, sizes))
-    return chain.from_iterable(parallel_map(_run_task, tasks))
-
-
-def _count_rows(parts: Iterable[ScoredPart]) -> list[int]:
-    return [part.num_rows for part in parts]
-
-
-def _batch_arguments[T](arguments: Iterable[T], sizes: Iterable[int]) -> Iterator[list[T]]:
-    """Yield the parts' ``arguments`` in one batch per task. Small parts share a batch."""
-    batch = []
-    num_rows = 0
-    for values, size in zip(arguments, sizes, strict=True):
-        batch.append(values)
-        num_rows += size
-        if num_rows >= ROWS_PER_TASK or len(batch) == MAX_PARTS_PER_TASK:
-            yield batch
-            batch = []
-            num_rows = 0
-    if batch:
-        yield batch
-
-
-def _run_task[T](
-    storage: Storage,
-    tables: dict[str, pa.Table],
-    work: Callable[..., T],
-    batch: list[tuple[Any, ...]],
-) -> list[T]:
-    """Call ``work`` for a batch of parts, with a single-threaded connection that has ``tables``."""
-    with databases.borrow(storage, threads=1) as con:
-        for name, rows in tables.items():
-            con.register(name, rows)
-        return [work(con, storage, *values) for values in batch]
 
 
 def _digest_columns(
@@ -532,7 +400,7 @@ def _write_parts(
 ) -> list[Part]:
     """Divide the result of a query among some parts, write them, and return their records."""
     con.register("waivers", waivers)
-    fetch_all = cache(partial(_fetch, con, storage, query))  # A resumed run may need no row.
+    fetch_all = cache(partial(fetch_rows, con, storage, query))  # A resumed run may need no row.
 
     def fetch_part(file: _PartFile) -> pa.Table:
         rows = fetch_all()
@@ -542,11 +410,6 @@ def _write_parts(
         return rows.filter(pc.is_in(rows["sample_id"], ids))
 
     return [file.writer.write(file.origin, partial(fetch_part, file)) for file in files]
-
-
-def _fetch(con: duckdb.DuckDBPyConnection, storage: Storage, query: str) -> pa.Table:
-    """Return the result of a query. ``storage`` is unused, but `_map_parts` passes it."""
-    return con.sql(query).to_arrow_table()
 
 
 def prepare_cuts(
@@ -576,7 +439,7 @@ def prepare_cuts(
         """Return the scan over the rows that have passed the rules so far."""
         passed = " AND ".join(f"({sql}) IS NULL" for sql in ("error", *failures))
         columns = f"{topic} AS topic, {value} AS value, sample_id"
-        return partial(_scan_parts, con, storage, decision.parts, columns, passed, cuts)
+        return partial(scan_parts, con, storage, decision.parts, columns, passed, cuts)
 
     level = decision.selection.level if decision.selection else 0
     for number, rule in enumerate(decision.rules):
@@ -621,35 +484,6 @@ def _rank_of_last_kept(fraction: float, counts: Mapping[str, int]) -> dict[str, 
     """Return how many rows a ``top`` rule keeps. 0.07 of 100 rows is exactly 7, and not 8."""
     exact = Fraction(str(fraction))
     return {topic: max(1, math.ceil(exact * count)) for topic, count in counts.items()}
-
-
-def _scan_parts(
-    con: duckdb.DuckDBPyConnection,
-    storage: Storage,
-    parts: tuple[ScoredPart, ...],
-    columns: str,
-    condition: str,
-    cuts: Sequence[str],
-    query: str,
-    tables: Mapping[str, pa.Table],
-) -> Iterator[pa.Table]:
-    """Implement `Scan` for some ``columns`` of the rows that meet a condition with the ``cuts``."""
-
-    def query_of(batch: tuple[ScoredPart, ...]) -> str:
-        rows = f"SELECT {columns} FROM ({scores_and_topic_sql(storage, batch)}) WHERE {condition}"
-        return (
-            f"WITH ranked AS (FROM ({rows}) WHERE topic IS NOT NULL AND value IS NOT NULL) {query}"
-        )
-
-    for name, rows in tables.items():
-        con.register(name, rows)
-    # Planning the paper's rules takes as long as applying them to 5,000 rows.
-    batches = list(map(tuple, _batch_arguments(parts, _count_rows(parts))))
-    queries = ((query_of(batch),) for batch in batches)
-    sizes = [sum(_count_rows(batch)) for batch in batches]
-    yield from _map_parts(con, storage, _fetch, queries, sizes, [*cuts, *tables])
-    for name in tables:
-        con.unregister(name)
 
 
 def read_cuts(con: duckdb.DuckDBPyConnection, decision: Decision) -> Cuts:

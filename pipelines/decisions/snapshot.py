@@ -20,13 +20,12 @@ from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
 from nextscale.pipelines.decisions.decide import (
     OWN_FINGERPRINT,
     Cuts,
-    Decide,
     Decision,
     Stage,
-    Usability,
     prepare_cuts,
 )
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide, Usability
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source

@@ -16,7 +16,7 @@ from nextscale.operators.image.frame_scores import FrameScores, needs_all_images
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.generate_edits import GenerateEdits
-from nextscale.pipelines.decisions.decide import Usability
+from nextscale.pipelines.decisions.settings import Usability
 from nextscale.pipelines.edits.layout import has_generated_outputs
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe

@@ -12,7 +12,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record, save_record
-from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT, Selection
+from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT
+from nextscale.pipelines.decisions.settings import Selection
 from nextscale.pipelines.engine.status import DryRun
 from nextscale.pipelines.engine.table import (
     TableAction,

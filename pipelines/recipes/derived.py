@@ -12,9 +12,9 @@ from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
     Operator,
 )
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.sources.source import Source
 
 

@@ -27,8 +27,8 @@ from nextscale.operators.operator import Code, Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.changed_images import ImageChanges
 from nextscale.operators.vlm.judge import Judge
-from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Usability
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.derived import with_threshold
 from nextscale.pipelines.recipes.recipe import Recipe

@@ -57,9 +57,9 @@ from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.decisions.columns import score_schema
-from nextscale.pipelines.decisions.decide import Decide, Usability
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide, Usability
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.derived import (
     with_embedding_thresholds,

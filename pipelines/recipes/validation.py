@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.decisions.columns import rule_columns
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import check_expression
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.recipes.sections import Pack, Tokenize
 
 

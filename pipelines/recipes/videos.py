@@ -25,8 +25,8 @@ from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.video.motion import Motion
 from nextscale.operators.video.shots import Shots
 from nextscale.operators.vlm.transitions import Transitions
-from nextscale.pipelines.decisions.decide import Usability
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Usability
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup

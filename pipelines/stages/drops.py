@@ -12,11 +12,12 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import CONTENT_HASHES, DROPPED, PATH_HASH_PREFIX, digest
+from nextscale.infra.schema import CONTENT_HASHES, PATH_HASH_PREFIX, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DROPPED
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, fingerprint, hide_table, load_record
 from nextscale.pipelines.decisions.columns import ScoredPart, has_override_sql

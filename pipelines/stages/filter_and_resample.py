@@ -12,13 +12,8 @@ from dataclasses import replace
 
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.pipelines.decisions.decide import (
-    OWN_FINGERPRINT,
-    Decide,
-    Decision,
-    Selection,
-    load_held_cuts,
-)
+from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT, Decision, load_held_cuts
+from nextscale.pipelines.decisions.settings import Decide, Selection
 from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, Waivers, find_selections
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Curated, Run, Scored

@@ -10,12 +10,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from nextscale.infra.schema import OUTCOMES, digest
+from nextscale.infra.schema import digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.outcomes import OutcomePart, find_stored, split_outcomes
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.sql.results import ERROR_REASON, is_loss, is_rejection, joined_tables
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import OUTCOMES
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
 from nextscale.pipelines.engine.tasks import parallel_map

@@ -11,21 +11,28 @@ row has anything else that changes its meaning, such as tools or audio, a TextEr
 
 A message consists of *parts*, which are texts and images. Most datasets keep the images in a
 separate column, and put a *placeholder* such as ``<image>`` into the text. The same string can also
-be a mere mention, for example in a question about HTML. `_place_images` tells them apart.
+be a mere mention, for example in a question about HTML. `place_images` tells them apart.
 """
 
 import base64
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from dataclasses import replace
+from typing import Any
 
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats import placeholders
 from nextscale.pipelines.sources.formats.metadata import parse_json
-from nextscale.pipelines.sources.formats.placeholders import NUMBERED_IMAGE, find_outside_code
+from nextscale.pipelines.sources.formats.placeholders import find_outside_code
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.texts import grounding
+from nextscale.pipelines.texts.image_placement import has_placeholder, place_images
+from nextscale.pipelines.texts.message import (
+    Message,
+    MessageImage,
+    join_texts,
+    unsupported_error,
+)
 
 VERSION = 3  # Increase this number when `read_messages` produces different results.
 # Less common names for a column of messages, and for a pair of prompt and response columns.
@@ -88,16 +95,7 @@ _UNSUPPORTED_IN_MESSAGES = (
 _EFFORTS = ("", "on", "off", "none", "low", "medium", "high")
 _KNOWN = {"role", "from", "content", "value", "channel", "masked", *IMAGES, *REASONING, *_WEIGHTS}
 
-# This adds a bare `<img>`, which also appears in sentences about HTML.
-_IMAGE_PLACEHOLDER = rf"{placeholders.IMAGE}|<img>(?!(?:[^<>\s]*|<[^<>]*>)</img>)"
-# Unless a word such as "tag" follows, the sentence is about an image and not about the placeholder.
-_MEANT_AS_IMAGE = (
-    rf"(?:{placeholders.IMAGE})(?! +(?:tag|element|token|placeholder|mark|mean|is an? )\w*)"
-)
 _NUMBERED_COLUMN = re.compile(r"(?:image|img)_?(\d{1,3})")
-_IMAGE_PATH = re.compile(r"<img>([^<>\s]+)</img>")  # Qwen-VL writes the path into the text.
-# Restricts a placeholder to the start or end of a line, where it is not a word in a sentence.
-_AT_LINE_EDGE = r"^ *(?:{0})(?! +[a-z])|(?:(?<=[.?!:>]) *|(?<=\S))(?:{0})(?= *(?:$|<))"
 _CHATML = re.compile(r"\s*<\|im_start\|>(\w+)\n(.*?)<\|im_end\|>\s*", re.DOTALL)
 # The opening special tokens of ChatML, Phi-4, Llama 2 to 4, Gemma, gpt-oss, Zephyr, GLM, DeepSeek.
 _TEMPLATE = re.compile(
@@ -107,28 +105,6 @@ _TEMPLATE = re.compile(
     r"|(<｜(?:begin▁of▁sentence|User)｜>)(?=.*<｜Assistant｜>))",
     re.DOTALL,
 )
-
-
-class MessageImage(NamedTuple):
-    """An image in a message."""
-
-    # A path, URL or data URI. None stands for an image from the row's image column.
-    name: str | None = None
-    number: int | None = None  # An index into the image column. None takes the next image.
-
-
-_NEXT_IMAGE = MessageImage()  # A slot for the next image from the row's image column.
-
-
-@dataclass(frozen=True)
-class Message:
-    """One message of a chat. Its role and texts are validated later, by the operators."""
-
-    role: Any
-    parts: tuple[Any, ...]  # Texts and `MessageImage` objects, in order.
-    has_loss: bool = True  # False if the dataset excludes the message from the loss.
-    ignored: tuple[str, ...] = ()  # The names of unknown fields, for a warning.
-    has_pixels: bool = False  # True if the dataset states that whole coordinates are pixels.
 
 
 def chat_columns(source: Source, names: Collection[str]) -> tuple[str, ...]:
@@ -194,8 +170,8 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
         messages = _parse_pair(source, row, prompt_column, response_column)
     elif isinstance(text, str) and _TEMPLATE.match(text):
         messages = _parse_chatml(text)
-    elif image_column and isinstance(text, str) and _has_placeholder(text):
-        raise _unsupported_error("the text", image_column)
+    elif image_column and isinstance(text, str) and has_placeholder(text):
+        raise unsupported_error("the text", image_column)
     else:
         return None
     messages = _add_context(row, messages)
@@ -208,7 +184,7 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
     # `names_images` is false for a text source, whose chats must not have images.
     if images and not source.names_images:
         raise _unexpected_image_error(f"the column `{image_column}`")
-    messages = _place_images(messages, images)
+    messages = place_images(messages, images)
     if not source.names_images:
         for number, message in enumerate(messages):
             if any(isinstance(part, MessageImage) for part in message.parts):
@@ -269,11 +245,6 @@ def _unexpected_image_error(place: str) -> TextError:
     return TextError("has_images", f"{place} contains an image, which a text cannot: {advice}")
 
 
-def _unsupported_error(place: str, name: str) -> TextError:
-    """Return the error for the unsupported feature ``name``. ``place`` says where it was found."""
-    return TextError("unsupported", f"{place} has `{name}`, which cannot be trained on")
-
-
 def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
@@ -327,13 +298,13 @@ def _parse_message(fields: Mapping[str, Any], place: str) -> Message:
     """
     for name in _UNSUPPORTED_IN_MESSAGES:
         if name in fields and _is_set(fields[name]):
-            raise _unsupported_error(place, name)
+            raise unsupported_error(place, name)
     if fields.get("channel", "final") != "final":
-        raise _unsupported_error(place, f"channel: {fields['channel']}")
+        raise unsupported_error(place, f"channel: {fields['channel']}")
     weights = {name: fields[name] for name in _WEIGHTS if name in fields}
     for name, weight in weights.items():
         if weight not in (0, 1):
-            raise _unsupported_error(place, f"{name}: {weight}")
+            raise unsupported_error(place, f"{name}: {weight}")
 
     role = fields.get("role", fields.get("from"))
     if isinstance(role, str):
@@ -352,7 +323,7 @@ def _parse_message(fields: Mapping[str, Any], place: str) -> Message:
         images += [_parse_image(image) for image in _as_list(fields[name])]
     if images:
         # With the role "user", images without a placeholder are inserted before the text.
-        [with_images] = _place_images([Message("user", tuple(parts))], images)
+        [with_images] = place_images([Message("user", tuple(parts))], images)
         parts = list(with_images.parts)
 
     ignored = fields.keys() - _KNOWN - set(_UNSUPPORTED_IN_MESSAGES)
@@ -378,7 +349,7 @@ def _reasoning_blocks(fields: Mapping[str, Any], place: str) -> list[str]:
         for step in _as_list(value):
             step_text = step.get("text") if isinstance(step, dict) else step
             if not isinstance(step_text, str):
-                raise _unsupported_error(place, name)
+                raise unsupported_error(place, name)
             steps.append(step_text)
         texts.append("\n".join(steps))
     return [_format_reasoning(text) for text in dict.fromkeys(texts) if text]
@@ -399,7 +370,7 @@ def _parse_part(part: Any, place: str) -> list[Any]:
     fields = {name: value for name, value in part.items() if value is not None}
     for name in _WEIGHTS:
         if fields.get(name, 1) != 1:
-            raise _unsupported_error(f"a part of {place}", name)
+            raise unsupported_error(f"a part of {place}", name)
 
     # In an item such as {image: a.jpg, text: "What is this?"}, each field is a part.
     if "type" not in fields and len(fields) > 1:
@@ -421,7 +392,7 @@ def _parse_part(part: Any, place: str) -> list[Any]:
             if name in fields:
                 return [_parse_image(fields[name])]
         return [MessageImage(number=fields.get("index"))]
-    raise _unsupported_error(place, type_)
+    raise unsupported_error(place, type_)
 
 
 def _parse_image(value: Any) -> MessageImage:
@@ -451,7 +422,7 @@ def _parse_pair(
     # A multiple-choice question would be incomplete without its options.
     for name in CHOICES:
         if _is_set(row.get(name)):
-            raise _unsupported_error("the row", name)
+            raise unsupported_error("the row", name)
 
     if isinstance(prompt, str):
         for name in dict.fromkeys((source.input_column, "context")):
@@ -502,14 +473,14 @@ def _add_context(row: Mapping[str, Any], messages: list[Message]) -> list[Messag
     """
     for name in UNSUPPORTED:
         if _is_set(row.get(name)):
-            raise _unsupported_error("the row", name)
+            raise unsupported_error("the row", name)
     # In preference data for KTO, a false tag or label means a bad answer. Other labels are classes.
     if row.get("kto_tag") in (0, "false", "False") or row.get("label") is False:
-        raise _unsupported_error("the row", f"{'kto_tag' if 'kto_tag' in row else 'label'}: false")
+        raise unsupported_error("the row", f"{'kto_tag' if 'kto_tag' in row else 'label'}: false")
     ends_with_answer = bool(messages) and messages[-1].role == "assistant"
     # If the answer is only in `chosen`, the row is a preference pair and not a complete chat.
     if _is_set(row.get("chosen")) and not ends_with_answer:
-        raise _unsupported_error("the row", "chosen")
+        raise unsupported_error("the row", "chosen")
 
     reasoning = _reasoning_blocks(row, "the row")
     # The reasoning precedes the last answer, unless that already starts with its own.
@@ -525,7 +496,7 @@ def _add_context(row: Mapping[str, Any], messages: list[Message]) -> list[Messag
             continue
         if not system_messages:
             system_messages = [Message("system", (system_prompt,))]
-        elif _join_texts(system_messages[0]).parts != (system_prompt,):
+        elif join_texts(system_messages[0]).parts != (system_prompt,):
             raise TextError("bad_messages", f"`{name}` differs from the chat's system message")
 
     history = _parse_history(row.get("history") or [])
@@ -543,242 +514,3 @@ def _parse_history(value: Any) -> Iterator[Message]:
             yield from _parse_list([turn])
         else:
             raise TextError("bad_messages", "`history` is not a list of [question, answer]")
-
-
-def _place_images(messages: list[Message], images: list[MessageImage]) -> list[Message]:
-    """Insert the images from a row's image column into its messages.
-
-    The positions come from content parts with an index, from numbered placeholders such as
-    ``<image 2>``, or from plain placeholders. Without any, images precede the first question.
-
-    Raises:
-        TextError: If the placeholders do not match the images, or stand for video or audio.
-    """
-    messages = [_join_texts(message) for message in messages]
-    parts = [part for message in messages for part in message.parts]
-    image_parts = [part for part in parts if isinstance(part, MessageImage)]
-    texts = [part for part in parts if isinstance(part, str)]
-    has_marks = any(map(placeholders.ANY_MEDIUM.search, texts))
-    if not images and not image_parts and not has_marks:
-        return messages
-    if image_parts and all(image.number is not None for image in image_parts):
-        return [_place_by_index(message, images) for message in messages]
-    if image_parts == images:  # The column only repeats the images in the messages.
-        images = []
-
-    # XTuner gives an image as a content part, and also marks its position in the text.
-    marks = (_find_placeholders(text, _IMAGE_PLACEHOLDER, strict=True) for text in texts)
-    has_named_parts = image_parts and all(image.name for image in image_parts)
-    if has_named_parts and not images and sum(map(len, marks)) == len(image_parts):
-        return _place_images([_without_images(message) for message in messages], image_parts)
-
-    numbers = []
-    for text in texts:
-        numbers += [int(match[1]) for match in find_outside_code(text, NUMBERED_IMAGE)]
-    if numbers:
-        first_number = 0 if 0 in numbers else 1
-        num_images = max(len(images), len(image_parts))
-        num_images += sum(len(_IMAGE_PATH.findall(text)) for text in texts)
-        if max(numbers) - first_number >= num_images:
-            counts = f"`<image {max(numbers)}>`, but {num_images} images"
-            raise TextError("has_images", f"the chat has {counts}: check `images_column`")
-        # If the images have other positions, the numbered placeholders merely refer to them.
-        has_plain = any(_find_placeholders(text, _IMAGE_PLACEHOLDER, strict=True) for text in texts)
-        if images and not image_parts and not has_plain:
-            return _place_by_number(messages, dict(enumerate(images, start=first_number)))
-
-    if not images and _NEXT_IMAGE not in image_parts and not has_marks:
-        return messages
-    for name, pattern in (("<video>", placeholders.VIDEO), ("<audio>", placeholders.AUDIO)):
-        if any(_find_placeholders(text, pattern, strict=True) for text in texts):
-            raise _unsupported_error("a message", name)
-    return _place_in_order(messages, images, texts, image_parts)
-
-
-def _without_images(message: Message) -> Message:
-    parts = tuple(part for part in message.parts if not isinstance(part, MessageImage))
-    return replace(message, parts=parts)
-
-
-def _place_in_order(
-    messages: list[Message],
-    images: list[MessageImage],
-    texts: list[str],
-    image_parts: list[MessageImage],
-) -> list[Message]:
-    """Fill the slots for images in a chat, such as ``<image>`` placeholders, from first to last.
-
-    If the chat has no slots, all images are inserted before the first user message's text.
-
-    Args:
-        messages: The chat.
-        images: The images to insert.
-        texts: All text parts of the messages.
-        image_parts: All image parts that the messages already have, including empty slots.
-
-    Raises:
-        TextError: If the numbers of slots and images differ.
-    """
-    # If the counts agree, every `<image>` is a slot. Otherwise, some may be words in a sentence.
-    num_mentions = sum(
-        len(_find_placeholders(text, _IMAGE_PLACEHOLDER, strict=False)) for text in texts
-    )
-    # With `strict`, an `<image>` in code or inside a sentence stays text.
-    strict = image_parts.count(_NEXT_IMAGE) + num_mentions != len(images)
-    parts_by_message = []
-    for message in messages:
-        parts: list[Any] = []
-        for part in message.parts:
-            parts += _split_at_images(part, strict=strict)
-        parts_by_message.append(parts)
-
-    # Placeholders inside sentences still count if they evidently stand for images. The chat then
-    # fails below, rather than being trained on with misplaced or missing images.
-    num_slots = sum(parts.count(_NEXT_IMAGE) for parts in parts_by_message)
-    if images and not num_slots and num_mentions > 1:
-        num_slots = num_mentions
-    if not images and not image_parts and not num_slots:
-        num_slots = sum(len(find_outside_code(text, _MEANT_AS_IMAGE)) for text in texts)
-
-    question = _first_user_message(messages)
-    if images and question is not None and not num_slots:
-        parts_by_message[question] = [_NEXT_IMAGE] * len(images) + parts_by_message[question]
-    elif num_slots != len(images):
-        counts = f"{num_slots} times `<image>`, but {len(images)} images"
-        raise TextError("has_images", f"the chat has {counts}: check `images_column`")
-
-    remaining_images = iter(images)
-    filled_messages = []
-    for message, parts in zip(messages, parts_by_message, strict=True):
-        filled = tuple(next(remaining_images) if part == _NEXT_IMAGE else part for part in parts)
-        filled_messages.append(replace(message, parts=filled))
-    return filled_messages
-
-
-def _first_user_message(messages: list[Message]) -> int | None:
-    """Return the index of the first message with the role "user", or None."""
-    return next((i for i, message in enumerate(messages) if message.role == "user"), None)
-
-
-def _place_by_number(messages: list[Message], images: dict[int, MessageImage]) -> list[Message]:
-    """Put each image at its first ``<image N>``, and all other images before the first question."""
-    unplaced = dict(images)
-    new_messages = []
-    for message in messages:
-        parts: list[Any] = []
-        for part in message.parts:
-            if isinstance(part, str):
-                # This removes each image that it inserts from `unplaced`.
-                parts += _fill_numbered_placeholders(part, unplaced)
-            else:
-                parts.append(part)
-        new_messages.append(replace(message, parts=tuple(parts)))
-
-    index = _first_user_message(messages) or 0
-    question = new_messages[index]
-    new_messages[index] = replace(question, parts=(*unplaced.values(), *question.parts))
-    return new_messages
-
-
-def _fill_numbered_placeholders(
-    text: str, unplaced: dict[int, MessageImage]
-) -> list[str | MessageImage]:
-    """Split a text at each ``<image N>``, and move image N from ``unplaced`` to this position.
-
-    A later placeholder for the same image becomes the words "image N".
-    """
-    matches = find_outside_code(text, NUMBERED_IMAGE)
-    if not matches:
-        return [text] if text else []
-
-    parts: list[str | MessageImage] = []
-    pending_text = ""
-    position = 0
-    for match in matches:
-        pending_text += text[position : match.start()]
-        position = match.end()
-        image = unplaced.pop(int(match[1]), None)
-        if image is None:
-            pending_text += f"image {match[1]}"
-        else:
-            parts += [pending_text.strip("\n "), image]
-            pending_text = ""
-    pending_text += text[position:]
-    parts.append(pending_text.strip("\n "))
-    return [part for part in parts if part != ""]
-
-
-def _place_by_index(message: Message, images: list[MessageImage]) -> Message:
-    """Replace each image part by the image that its index selects. Raises TextError if invalid."""
-    parts = list(message.parts)
-    for position, part in enumerate(parts):
-        if isinstance(part, MessageImage):
-            if part.number is None or part.number not in range(len(images)):
-                raise TextError("no_image", f"there is no image with the index {part.number!r}")
-            parts[position] = images[part.number]
-    return replace(message, parts=tuple(parts))
-
-
-def _join_texts(message: Message) -> Message:
-    """Concatenate adjacent strings among the parts of a message."""
-    if len(message.parts) == 1:
-        return message
-    joined: list[Any] = []
-    for part in message.parts:
-        if joined and isinstance(part, str) and isinstance(joined[-1], str):
-            joined[-1] += part
-        else:
-            joined.append(part)
-    return replace(message, parts=tuple(joined))
-
-
-def _find_placeholders(text: str, pattern: str, *, strict: bool) -> list[tuple[int, int]]:
-    """Return the (start, end) of each match of a placeholder pattern such as ``<image>``.
-
-    With ``strict``, matches in code or in the middle of a sentence are skipped as mere mentions.
-    """
-    if not re.search(pattern, text):
-        return []
-    if strict:
-        return [match.span() for match in find_outside_code(text, _AT_LINE_EDGE.format(pattern))]
-    return [match.span() for match in re.finditer(pattern, text)]
-
-
-def _has_placeholder(text: str) -> bool:
-    """Return whether a text has an image placeholder, such as ``<image>`` or ``<image 1>``."""
-    return bool(
-        _find_placeholders(text, _IMAGE_PLACEHOLDER, strict=True)
-        or find_outside_code(text, NUMBERED_IMAGE)
-    )
-
-
-def _split_at_images(part: Any, *, strict: bool) -> Iterator[Any]:
-    """Split a text into texts and images at each ``<image>`` and ``<img>path</img>``.
-
-    Spaces and line breaks around the images are dropped. With ``strict``, a placeholder in code or
-    in the middle of a sentence remains text. A part that is not a string is yielded unchanged.
-    """
-    if not isinstance(part, str):
-        yield part
-        return
-
-    spans = _find_placeholders(part, _IMAGE_PLACEHOLDER, strict=strict)
-    images = [(start, end, _NEXT_IMAGE) for start, end in spans]
-    for match in _IMAGE_PATH.finditer(part):
-        path = match[1]
-        if "." in path:
-            images.append((match.start(), match.end(), MessageImage(path)))
-    if not images:
-        yield part
-        return
-
-    position = 0
-    for start, end, image in sorted(images):
-        text = part[position:start].strip("\n ")
-        if text:
-            yield text
-        yield image
-        position = end
-    last_text = part[position:].strip("\n ")
-    if last_text:
-        yield last_text

@@ -29,10 +29,10 @@ from nextscale.pipelines.sources.registry import TABLE_KINDS
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.texts.json_rows import JsonRows
+from nextscale.pipelines.texts.message import Message
 from nextscale.pipelines.texts.messages import (
     CONTEXT,
     VERSION,
-    Message,
     chat_columns,
     image_columns,
     read_messages,

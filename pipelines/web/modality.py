@@ -29,7 +29,8 @@ from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.records import Columns, Errors, Glimpse, Row, failure
 from nextscale.pipelines.sources.source import Format, Source
 from nextscale.pipelines.texts.json_rows import JsonRows
-from nextscale.pipelines.texts.messages import MessageImage, read_messages
+from nextscale.pipelines.texts.message import MessageImage
+from nextscale.pipelines.texts.messages import read_messages
 from nextscale.pipelines.web import tar_documents
 from nextscale.pipelines.web.page_images import list_files_of_pages, wanted_names
 

@@ -6,8 +6,9 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import DECISIONS, DOCUMENTS, ERROR, FRAMES, SAMPLES
+from nextscale.infra.schema import DOCUMENTS, ERROR, FRAMES, SAMPLES
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 
 SCORES = pa.schema([("sample_id", pa.string()), ("width", pa.int32()), ERROR])

@@ -16,6 +16,7 @@ from nextscale.infra.schema import (
     sample_id,
     vocabulary_id,
 )
+from nextscale.infra.tables import decision_schemas, model_schemas
 from nextscale.tokenize_offline import text
 
 # DuckDB does not accept lone surrogates, and real ids are hexadecimal anyway.
@@ -48,7 +49,8 @@ def test_a_file_name_that_is_not_valid_unicode_still_gets_an_id() -> None:
 
 
 def test_every_column_documents_its_meaning_and_unit() -> None:
-    tables = [v for v in vars(schema).values() if isinstance(v, pa.Schema)]
+    values = vars(schema) | vars(decision_schemas) | vars(model_schemas)
+    tables = [v for v in values.values() if isinstance(v, pa.Schema)]
     assert len(tables) >= 5
     for field in (field for table in tables for field in table):
         assert field.metadata[b"meaning"], field.name

@@ -14,8 +14,8 @@ from nextscale.operators.operator import NamedOperator
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 PATH = Path(__file__).with_name("defaults.json")

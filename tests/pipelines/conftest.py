@@ -29,8 +29,8 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.balance import Balance
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.mixtures.checks import check_mixture

@@ -17,8 +17,8 @@ from nextscale.operators.image.text_in_image import TextInImage
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.checks.columns import check_rules
 from nextscale.pipelines.decisions.balance import Balance
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe

@@ -21,9 +21,10 @@ import duckdb
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import databases
 from nextscale.pipelines.decisions.balance import Balance, count_uses
-from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
+from nextscale.pipelines.decisions.decide import decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.quota import read_topic_rows
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import Decided, decided
 from nextscale.pipelines.decisions.waivers import WAIVERS
 from nextscale.pipelines.recipes.recipe import Recipe

@@ -18,11 +18,12 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DUPLICATES, SIGNATURES, digest
+from nextscale.infra.schema import SIGNATURES, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DUPLICATES
 from nextscale.infra.tables.moves import earlier_origins, moves_of
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import DUPLICATES
+from nextscale.infra.tables.decision_schemas import DUPLICATES
 from nextscale.pipelines.decisions.duplicates.blocks import BLOCK_SHIFT, Job, positions_of
 from nextscale.pipelines.decisions.duplicates.buckets import (
     Integers,

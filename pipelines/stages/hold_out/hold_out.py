@@ -24,11 +24,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import CONTENT_HASHES, HELD_OUT, digest
+from nextscale.infra.schema import CONTENT_HASHES, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import connect_in_memory, literal, scan, scan_files
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import HELD_OUT
 from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, fingerprint

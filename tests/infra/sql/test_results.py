@@ -10,7 +10,6 @@ import pytest
 
 from nextscale.infra.schema import (
     CAPTIONS,
-    DECISIONS,
     DOCUMENTS,
     ERROR,
     PACK_LIMITS,
@@ -20,6 +19,7 @@ from nextscale.infra.schema import (
 )
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import load_record, save_record
 from tests.infra.example_tables import BAD, INPUTS, SCORES, fill, put, put_frames, rows
 

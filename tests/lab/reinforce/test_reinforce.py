@@ -13,10 +13,11 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.schema import DOCUMENTS, HELD_OUT
+from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import HELD_OUT
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.infra.training.log import read_log
 from nextscale.lab.reinforce.prompts import Prompts

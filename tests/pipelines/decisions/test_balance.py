@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions.balance import (
     divide,
     target_repeats,
 )
-from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary.rejections import loss_lines
 from tests.pipelines.small_tables import make_recipe, png, write_table

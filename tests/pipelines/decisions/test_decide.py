@@ -19,14 +19,16 @@ from hypothesis import strategies as st
 
 from nextscale.infra.draws import Purpose, uniform
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample_id
+from nextscale.infra.schema import ERROR, SAMPLES, sample_id
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS, DUPLICATES
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.decisions.balance import Balance, count_uses
 from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.decide import Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
@@ -540,7 +542,7 @@ def test_new_rows_recompute_only_the_parts_whose_inputs_have_changed(
     write = WholeTable.write
     monkeypatch.setattr(WholeTable, "write", lambda s, o, c: origins.append(o) or write(s, o, c))
     # With a minimum of 0, the parts are decided in tasks. With 32, there are too few for that.
-    monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", min_parts)
+    monkeypatch.setattr("nextscale.pipelines.decisions.part_scans.MIN_PARTS_FOR_TASKS", min_parts)
     grown = update(tmp_path / "grown", 60)
     assert origins == [f"a/{number:05d}" for number in computed]
     assert grown == update(tmp_path / "fresh", 60)
@@ -553,7 +555,7 @@ def test_small_sources_share_connections(
     """A task has 16 parts, or 2 if these have enough rows. The last task has the 33rd part."""
     rows = {f"s{number}": make_rows(1, 4, f"s{number}") for number in range(33)}
     config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),), balance=Balance(cap=5))
-    monkeypatch.setattr("nextscale.pipelines.decisions.decide.ROWS_PER_TASK", rows_per_task)
+    monkeypatch.setattr("nextscale.pipelines.decisions.part_scans.ROWS_PER_TASK", rows_per_task)
     connect = Mock(wraps=databases.borrow)
     monkeypatch.setattr(databases, "borrow", connect)
 

@@ -7,22 +7,17 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DUPLICATES
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DUPLICATES
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.clarity import Clarity
 from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.decisions.decide import (
-    Decide,
-    Decision,
-    decide,
-    decisions_sql,
-    prepare_cuts,
-)
+from nextscale.pipelines.decisions.decide import Decision, decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import Decided, decided, rules
 from nextscale.pipelines.decisions.waivers import WAIVERS
 from nextscale.pipelines.recipes.images import ImageRecipe

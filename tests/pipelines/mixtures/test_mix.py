@@ -19,10 +19,10 @@ from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS
 from nextscale.infra.sequence.segments import count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import versions
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import load_record
 from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.lab.tokenizer_training.image_sources import open_documents

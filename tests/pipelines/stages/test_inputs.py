@@ -11,17 +11,10 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.draws import Purpose, uniform
-from nextscale.infra.schema import (
-    CAPTIONS,
-    DECISIONS,
-    DOCUMENTS,
-    ERROR,
-    SAMPLES,
-    doc_id,
-    sample_id,
-)
+from nextscale.infra.schema import CAPTIONS, DOCUMENTS, ERROR, SAMPLES, doc_id, sample_id
 from nextscale.infra.store.part_files import ROW_GROUP_ROWS_WITH_MEDIA
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.sources.parts import dataset_parts

@@ -10,8 +10,9 @@ import pytest
 
 import nextscale
 from nextscale.infra.image.pixels import encode_jpeg
-from nextscale.infra.schema import DECISIONS, SAMPLES, sample_id
+from nextscale.infra.schema import SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage, _merge_ranges
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import load_record, run_of
 from nextscale.pipelines.engine.unit_reader import split_batches
 from nextscale.pipelines.recipes.images import ImageRecipe

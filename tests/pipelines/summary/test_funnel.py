@@ -15,8 +15,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, save_record
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import ScoreGroup

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate, log_kept_samples

@@ -9,8 +9,8 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record, record_at
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.tools.commands.cli import main
 from nextscale.tools.reports.sql import parse_time
 

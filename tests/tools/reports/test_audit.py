@@ -10,8 +10,8 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.tools.commands import cli

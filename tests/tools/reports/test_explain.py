@@ -11,9 +11,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import sample_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.tools.reports.explain import explain
 

@@ -15,9 +15,10 @@ from PIL import Image
 
 from nextscale.examples.demo.clips import encode_clip, slides
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES
+from nextscale.infra.schema import FRAMES, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import Source

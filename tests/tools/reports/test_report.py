@@ -16,9 +16,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.infra.video.process import VideoProcess
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.load import build_recipe

@@ -12,27 +12,20 @@ import pyarrow as pa
 import pytest
 
 from docs.tools.tables_doc import OPERATORS, QUERIES, TABLES, describe_views, document, view_fields
-from nextscale.infra.schema import (
-    AMENDMENTS,
-    COMPARISONS,
-    DECISIONS,
-    DROPPED,
-    EVALUATIONS,
-    FEATURES,
-    HELD_OUT,
-    TRAININGS,
-)
+from nextscale.infra.schema import AMENDMENTS, FEATURES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import DESCRIPTIONS, write_catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS, DROPPED, HELD_OUT
+from nextscale.infra.tables.model_schemas import COMPARISONS, EVALUATIONS, TRAININGS
 from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
 from nextscale.operators.video.shots import Shots
 from nextscale.operators.video.video_duration import VideoDuration
 from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.pipelines.decisions.columns import score_schema
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate

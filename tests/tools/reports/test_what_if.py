@@ -11,8 +11,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.pipelines.decisions.balance import Balance
-from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.decide import Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary.funnel import STALE, funnel, topics

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.operators.vlm.caption import Caption
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe, default_scores
 from nextscale.pipelines.sources.source import Source

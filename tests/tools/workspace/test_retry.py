@@ -29,9 +29,9 @@ from nextscale.infra.schema import ERROR, REJECTIONS
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe

@@ -14,11 +14,11 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Segment, Text, Vocabulary
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.slices import Slicing

@@ -9,9 +9,10 @@ import pytest
 
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.decisions.decide import Decide, Decision
+from nextscale.pipelines.decisions.decide import Decision
 from nextscale.pipelines.decisions.duplicates.find import Duplicates, DuplicatesPhase, Perceptual
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.sources.parts import dataset_parts
 
 UNUSUAL_NAME = 'evil <b>&amp;" \u202e name \U0001f469\u200d\U0001f680.png'

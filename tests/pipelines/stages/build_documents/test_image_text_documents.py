@@ -18,7 +18,8 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.balance import Balance
-from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.decide import Decision, decide
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase

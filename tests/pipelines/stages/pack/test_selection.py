@@ -8,10 +8,11 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, TOKENS
+from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.segments import Counts
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.strategies import Packing

@@ -11,11 +11,12 @@ import pytest
 import torch
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, TOKENS
+from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Segment, Text, Vocabulary, count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing import codebook
 from nextscale.packing.cost import cost, flop_coefficients, qwen2_5

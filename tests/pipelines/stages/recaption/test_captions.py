@@ -22,8 +22,8 @@ from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.checks.columns import check_rules
-from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe

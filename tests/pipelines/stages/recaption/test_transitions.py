@@ -14,15 +14,17 @@ import pyarrow.compute as pc
 import pytest
 
 from nextscale.infra.image.pixels import encode_jpeg
-from nextscale.infra.schema import AMENDMENTS, DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
+from nextscale.infra.schema import AMENDMENTS, FRAMES, SAMPLES, doc_id, sample_id
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.decision_schemas import DECISIONS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.decisions.columns import ScoredPart, rule_columns
-from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.decide import Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
