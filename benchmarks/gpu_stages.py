@@ -43,8 +43,8 @@ from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.stages.score.score import score_source
 from nextscale.tools.commands.cli import show_messages
+from tests.pipelines.scoring import score_source
 
 
 @dataclass(frozen=True)

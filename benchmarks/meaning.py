@@ -33,9 +33,9 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
-from nextscale.pipelines.stages.score.score import score_source
 from nextscale.tools.reports.search.embeddings import choose_ids, part_paths, vectors_of
 from nextscale.tools.reports.search.search import Searcher
+from tests.pipelines.scoring import score_source
 
 PART_ROWS = 100_000
 TEXTS = (

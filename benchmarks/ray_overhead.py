@@ -36,7 +36,7 @@ from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.score.score import score_source
+from tests.pipelines.scoring import score_source
 
 PER_TAR = 2_000
 SIDE = 128

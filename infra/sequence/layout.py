@@ -123,11 +123,6 @@ class Sequence:
             num_code_targets=int((self.target_scale > 0).sum()),
         )
 
-    def dense_mask(self) -> NDArray[np.bool_]:
-        """Return the attention mask [T, T], with a row per query. Use it only for small packs."""
-        keys = np.arange(self.num_tokens)
-        return (keys >= self.key_start[:, None]) & (keys < self.key_end[:, None])
-
 
 def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabulary) -> Sequence:
     """Concatenate a pack's documents, and compute each position's input, target and attention.

@@ -50,7 +50,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
 )
 from nextscale.pipelines.stages.extract_codes.token_tables import chat_phases
 from nextscale.pipelines.stages.filter_and_resample import is_complete
-from nextscale.pipelines.stages.pack.count_mix import write_mix
+from nextscale.pipelines.stages.pack.pack import finish_packs
 from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction
 from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
@@ -313,13 +313,9 @@ def _pack(
         approve(plan_packs(storage, table, mixture.max_lost_of_packs, with_shares=True), yes=yes)
         packs = materialize(storage, table)
 
-    validation = None
     held_out_packs = validation_table(storage, table)
-    if held_out_packs:
-        validation = materialize(storage, held_out_packs)
-    else:  # Earlier validation packs may contain documents that are now trained on.
-        hide_table(storage, f"{table.table}-validation")
-    write_mix(storage, table, held_out_packs)
+    validation = materialize(storage, held_out_packs) if held_out_packs else None
+    finish_packs(storage, table, held_out_packs)
     for component in components:
         recipe = recipes.get(component.name)
         if recipe and recipe.decide.balance:

@@ -14,6 +14,7 @@ from nextscale.packing.attention import (
     build_mask,
     interval_rule,
 )
+from tests.attention_masks import dense_mask
 from tests.schedules import first_scales
 
 
@@ -57,7 +58,7 @@ segment = st.one_of(
 def test_output_and_gradients_equal_softmax_under_the_dense_mask(documents):
     sequence, start, end = intervals(*documents)
     qkv = inputs(sequence.num_tokens)
-    dense = torch.from_numpy(sequence.dense_mask())
+    dense = torch.from_numpy(dense_mask(sequence))
     attended = attend(*qkv, build_mask(start, end))
     expected = softmax_attention(*qkv, dense)
     torch.testing.assert_close(attended, expected, atol=1e-5, rtol=1e-5)
@@ -93,7 +94,7 @@ def test_nothing_leaks_from_another_document_or_from_later_positions():
 
         # This has one flag per query, which is set if its output changed in any head.
         differs = (attend(*changed, mask) != before).any(dim=2).any(dim=0)
-        assert torch.equal(differs, torch.from_numpy(sequence.dense_mask()[:, position]))
+        assert torch.equal(differs, torch.from_numpy(dense_mask(sequence)[:, position]))
 
 
 def test_every_run_gives_the_same_bits():
@@ -126,7 +127,7 @@ def test_flex_attention_gets_the_same_mask():
     sequence, start, end = intervals([text(3), image()], [image(role="condition"), text(2)])
     length = sequence.num_tokens
     mask = create_mask(interval_rule(start, end), 1, 1, length, length, device="cpu")
-    assert np.array_equal(mask[0, 0].numpy(), sequence.dense_mask())
+    assert np.array_equal(mask[0, 0].numpy(), dense_mask(sequence))
 
 
 @pytest.mark.parametrize("text_length", [1, 127, 128, 500])

@@ -14,6 +14,7 @@ from nextscale.infra.sequence.layout import Segment, Text, count, layout
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.sequence.segments import STORED_COUNTS, Counts
 from nextscale.packing.measures import COUNT_COLUMNS, count_rows, measure_rows
+from tests.attention_masks import dense_mask
 from tests.packing.example_documents import VOCABULARY, as_row, documents, make_image
 from tests.schedules import first_scales
 
@@ -36,7 +37,7 @@ def test_every_range_of_segments_has_the_counts_of_its_own_layout(document: list
             if counts[0]:  # A pack never contains a document without tokens.
                 sequence = layout([part], VOCABULARY)
                 assert counts == list(sequence.counts)
-                assert counts[2] == int(sequence.dense_mask().sum())
+                assert counts[2] == int(dense_mask(sequence).sum())
 
 
 @settings(max_examples=40, deadline=None)

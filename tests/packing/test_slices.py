@@ -24,6 +24,7 @@ from nextscale.packing.slices import (
     slice_documents,
 )
 from nextscale.packing.strategies import CostRange
+from tests.attention_masks import dense_mask
 from tests.packing.example_documents import (
     COST,
     NO_SLICING,
@@ -239,7 +240,7 @@ def test_dropping_a_caption_removes_only_the_text_before_a_predicted_image(
     assert document_slice == Slice(first_image, len(rest), count(rest))
     sequence = layout([rest], VOCABULARY)
     assert document_slice.counts == sequence.counts
-    assert document_slice.counts.num_pairs == int(sequence.dense_mask().sum())
+    assert document_slice.counts.num_pairs == int(dense_mask(sequence).sum())
 
 
 def test_the_first_token_of_a_slice_is_not_a_target() -> None:

@@ -41,9 +41,9 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.pack.write_packs import PackTable
-from nextscale.pipelines.stages.score.score import score_source
 from nextscale.tools.commands.cli import main
 from tests.chat_server import chat_server, completion
+from tests.pipelines.scoring import score_source
 
 HEURISTICS = default_scores()[0]
 EVIL = "<script>document.title = 'owned'</script>\"'><img src=x onerror=alert(1)>\n"

@@ -10,6 +10,7 @@ from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
+from tests.attention_masks import dense_mask
 from tests.trainer.counted_flops import attention_flops_per_pair, count_products
 
 TEXT_SIZE = 2000
@@ -55,6 +56,6 @@ def test_the_claimed_cost_is_within_3_percent_of_the_counted_flops(codes, head, 
     # Costs are additive, so a pack cannot be further off than its worst document.
     for name, document in DOCUMENTS.items():
         sequence = layout([document], vocabulary)
-        attention = attention_flops_per_pair(config, checkpointing) * sequence.dense_mask().sum()
+        attention = attention_flops_per_pair(config, checkpointing) * dense_mask(sequence).sum()
         counted = count_products(model, sequence_tensors(sequence, scale_alpha=0.9)) + attention
         assert cost(count(document), coefficients) == pytest.approx(counted, rel=0.03), name

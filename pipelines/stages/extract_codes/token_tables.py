@@ -2,10 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FEATURES, TOKENS
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.migrations.default_tokenizer import refuse_bundled_codes
 from nextscale.infra.tables.names import Tables, noise_variant_table
 from nextscale.infra.tables.records import TableRecord, load_record, load_variants, load_versions
 from nextscale.pipelines.engine.phase import Phase
@@ -85,7 +87,9 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
     """
     section = recipe.tokenize
     assert section is not None
-    _require_same_tokenizer(recipe)
+    if not recipe.names_tokenizer and recipe.tokenizer != Nextscale():
+        bundled_id = partial(tokenizer_id, Nextscale())
+        refuse_bundled_codes(recipe.storage, Tables.TOKENS.of(recipe.tokens_name), bundled_id)
     pool = _choose_pool(recipe, section)
 
     phases = []
@@ -119,19 +123,6 @@ def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
         return replace(pool, num_gpus=0)
     num_documents = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
     return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or num_documents)
-
-
-def _require_same_tokenizer(recipe: Recipe) -> None:
-    """Raise ConfigError if the default tokenizer would replace codes of the bundled one."""
-    if recipe.names_tokenizer or recipe.tokenizer == Nextscale():
-        return
-    tokens = load_record(recipe.storage, Tables.TOKENS.of(recipe.tokens_name))
-    if tokens and tokens.metadata.get("tokenizer_id") == tokenizer_id(Nextscale()):
-        raise ConfigError(
-            f"{tokens.table} has codes of the bundled tokenizer, but a recipe without `tokenizer` "
-            "gets `latent`: add the line `tokenizer: nextscale` to keep them, or `tokenizer: "
-            "latent` to encode the images again"
-        )
 
 
 def chat_recipe(recipe: Recipe) -> Recipe:

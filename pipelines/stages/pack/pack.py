@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
@@ -45,18 +45,19 @@ def pack(run: Run[Recipe], documents: Documents, tokens: Sequence[TableRecord]) 
         run.update(validation)
     if run.is_dry:
         return
-    if has_validation:
-        write_mix(recipe.storage, packs, validation)
-        return
-
-    # Earlier validation packs contain documents that are now trained on.
-    hide_table(recipe.storage, validation.table)
-    write_mix(recipe.storage, packs)
-    if recipe.hold_out:
+    finish_packs(recipe.storage, packs, validation if has_validation else None)
+    if recipe.hold_out and not has_validation:
         logger.warning(
             f"  warning: hold_out is {recipe.hold_out}, which selects none of the documents, so "
             "there are no validation packs: raise it if you need them"
         )
+
+
+def finish_packs(storage: Storage, training: PackTable, validation: PackTable | None) -> None:
+    """Store the mix of up-to-date packs. Without ``validation``, hide earlier validation packs."""
+    if validation is None:  # They may contain documents that are now trained on.
+        hide_table(storage, training.table + VALIDATION_SUFFIX)
+    write_mix(storage, training, validation)
 
 
 def pack_table(

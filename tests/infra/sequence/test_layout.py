@@ -18,6 +18,7 @@ from nextscale.infra.sequence.layout import (
     layout,
 )
 from nextscale.infra.sequence.segments import add_counts
+from tests.attention_masks import dense_mask
 from tests.schedules import SQUARE_ROW, first_scales
 
 VOCABULARY = Vocabulary(num_codes=50, text_size=100)
@@ -124,7 +125,7 @@ def test_the_layout_matches_the_reference_implementation(pack: list[list[Segment
     # The first two arrays of `cells` are the row and the column in the grid.
     assert list(zip(*sequence.cells[:2], strict=True)) == [p.cell for p in reference]
     mask = read_mask_slowly(reference)
-    assert np.array_equal(sequence.dense_mask(), mask)
+    assert np.array_equal(dense_mask(sequence), mask)
 
     expected = Counts(
         num_tokens=len(reference),

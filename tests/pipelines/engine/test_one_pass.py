@@ -35,13 +35,14 @@ from nextscale.pipelines.sources import document_pixels, media_files
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.score.gates import skipping_rules
-from nextscale.pipelines.stages.score.score import score_source, score_sources
+from nextscale.pipelines.stages.score.score import score_sources
 from nextscale.tools.forget.forget import Request, forget_samples
 from nextscale.tools.init import init
 from nextscale.tools.reports.contact_sheets import read_samples
 from nextscale.tools.reports.what_if import what_if_lines
 from tests.pipelines.conftest import this_process
 from tests.pipelines.projects import save_recipe, save_rows
+from tests.pipelines.scoring import score_source
 from tests.scenes import query
 
 # Workers cannot import a test module: its classes travel by value.

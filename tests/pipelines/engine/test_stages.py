@@ -50,9 +50,9 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.pipelines.stages.score.score import score_source
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.pipelines.conftest import this_process
+from tests.pipelines.scoring import score_source
 
 # Workers cannot import a test module: its classes travel by value.
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])

@@ -9,7 +9,7 @@ from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 from nextscale.pipelines.stages.inputs import SampleInput
-from nextscale.pipelines.stages.score.score import score_source
+from tests.pipelines.scoring import score_source
 
 
 def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):

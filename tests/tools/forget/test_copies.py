@@ -12,7 +12,6 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.stages.score.score import score_source
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.tools.forget.forget import Request, forget_samples
 from nextscale.tools.forget.proof import find_remains
@@ -20,6 +19,7 @@ from nextscale.tools.forget.removal import select_samples
 from nextscale.tools.reports.contact_sheets import Choice, previews
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.projects import index_clips
+from tests.pipelines.scoring import score_source
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
 from tests.scenes import query
 from tests.synthetic_videos import write_coloured_shots

@@ -21,6 +21,7 @@ from nextscale.tools.reports.inspect.pack_drawing import (
     position_bars,
     reduce_mask,
 )
+from tests.attention_masks import dense_mask
 from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(64, 100)
@@ -127,7 +128,7 @@ def test_cells_are_means_of_the_full_mask(documents, data):
     length = sequence.num_tokens
     # The maximum number of cells per side is random, and may exceed the number of positions.
     mask = reduce_mask(sequence, data.draw(st.integers(1, length + 3)))
-    dense = sequence.dense_mask()
+    dense = dense_mask(sequence)
     edges = [*range(0, length, mask.cell), length]
     for i, (top, bottom) in enumerate(itertools.pairwise(edges)):
         for j, (left, right) in enumerate(itertools.pairwise(edges)):
