@@ -1,11 +1,18 @@
 """Find this process's rank, and its worker of a `DataLoader`."""
 
 import os
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING or find_spec("torch"):
+    import torch
+else:  # Without PyTorch, there is no process group and no loader.
+    torch = None
 
 
 def find_worker() -> tuple[int, int]:
     """Return this loader worker's id and the number of workers, or (0, 1) outside of a worker."""
-    worker = get_worker_info()
+    worker = None if torch is None else torch.utils.data.get_worker_info()
     return (0, 1) if worker is None else (worker.id, worker.num_workers)
 
 

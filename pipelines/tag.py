@@ -93,7 +93,7 @@ def _list_records(storage: Storage, updated: Collection[TableRecord]) -> list[Ta
     beside = [
         kind.of(dataset)
         for dataset in _list_datasets(records)
-        for kind in Tables.having(Trait.TAGGED_BY_NAME)
+        for kind in sorted(Tables.having(Trait.TAGGED_BY_NAME))
     ]
     beside += [
         record.table + VALIDATION_SUFFIX for record in updated if _are_training_packs(record)

@@ -1,6 +1,7 @@
 """The names of tables, which are their paths in a workspace: ``<kind>/<name>[/<group>]``.
 
-This module declares all kinds of tables, with their properties. No other code should compose or split their paths.
+This module declares all kinds of tables, with their properties. No other code should compose or
+split their paths.
 """
 
 import hashlib
@@ -43,7 +44,9 @@ class Tables(StrEnum):
     named_after: str  # The name's column in the view, or "level" for <dataset>-<level>.
     traits: Trait
 
-    def __new__(cls, folder: str, stage: str, named_after: str, traits: Trait = Trait.NONE) -> Self:
+    def __new__(
+        cls, folder: str, stage: str = "", named_after: str = "dataset", traits: Trait = Trait.NONE
+    ) -> Self:
         kind = str.__new__(cls, folder)
         kind._value_ = folder
         kind.stage = stage
@@ -120,15 +123,15 @@ class Tables(StrEnum):
 
     @classmethod
     @cache
-    def having(cls, trait: Trait) -> tuple[Tables, ...]:
-        """Return the kinds that have a trait, in the order of the data flow."""
-        return tuple(kind for kind in cls if trait in kind.traits)
+    def having(cls, trait: Trait) -> frozenset[Tables]:
+        """Return the kinds that have a trait."""
+        return frozenset(kind for kind in cls if trait in kind.traits)
 
     @classmethod
     @cache
-    def named_by(cls, *owners: str) -> tuple[Tables, ...]:
+    def named_by(cls, *owners: str) -> frozenset[Tables]:
         """Return the kinds whose tables are named after one of these, such as "source"."""
-        return tuple(kind for kind in cls if kind.named_after in owners)
+        return frozenset(kind for kind in cls if kind.named_after in owners)
 
     def of(self, name: str, group: str = "") -> str:
         """Return a table of this kind: ``Tables.PACKS.of("demo-256")`` is ``packs/demo-256``."""

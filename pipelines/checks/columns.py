@@ -22,7 +22,8 @@ from nextscale.pipelines.decisions.rules import RULES_GATE, check_condition
 from nextscale.pipelines.decisions.settings import Decide
 from nextscale.pipelines.engine.phase_spec import check_reads
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.score_schemas import score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.source import all_modalities, find_modality
 from nextscale.pipelines.stages.build_documents.images import select_scores

@@ -22,8 +22,9 @@ from nextscale.pipelines.sources.formats.file_types import IMAGES, split_name
 from nextscale.pipelines.sources.formats.folder import find_sidecars, group_sidecars, read_sidecars
 from nextscale.pipelines.sources.formats.metadata import combine, read_sidecar
 from nextscale.pipelines.sources.formats.tar_records import ImageLocation
+from nextscale.pipelines.sources.keys import sample_row
 from nextscale.pipelines.sources.records import File, Row, SourceEntry, failure
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 
 NUMBERED = re.compile(r"(?P<name>.+)[_-](?P<number>\d{1,4})")
 

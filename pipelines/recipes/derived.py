@@ -12,9 +12,11 @@ from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
     Operator,
 )
+from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule
 from nextscale.pipelines.decisions.settings import Decide
+from nextscale.pipelines.sources.benchmarks import BenchmarkTexts
 from nextscale.pipelines.sources.source import Source
 
 
@@ -100,3 +102,11 @@ def with_embedding_thresholds(duplicates: Duplicates, model: str) -> Duplicates:
             threshold = default_threshold(model, name, f"duplicates.{kind}.threshold")
             searches[kind] = replace(search, threshold=threshold)
     return replace(duplicates, **searches)
+
+
+def with_benchmark_texts(operator: Operator) -> Operator:
+    """Let an operator for decontamination read its benchmarks. Others stay as they are."""
+    if not isinstance(operator, ReferenceTexts):
+        return operator
+    references = BenchmarkTexts(operator.paths, operator.fields, operator.min_words)
+    return replace(operator, references=references)

@@ -62,6 +62,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.settings import Decide, Usability
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.derived import (
+    with_benchmark_texts,
     with_embedding_thresholds,
     with_given_embeddings,
     with_level,
@@ -84,7 +85,7 @@ from nextscale.pipelines.recipes.validation import (
     check_noise_variants,
     check_unique,
 )
-from nextscale.pipelines.sources.benchmarks import BenchmarkImages, BenchmarkTexts
+from nextscale.pipelines.sources.benchmarks import BenchmarkImages
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
 from nextscale.tokenize_offline.protocol import NamedTokenizer, VisualTokenizer, check_attributes
@@ -413,18 +414,11 @@ class Recipe:
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """Return all operators that run for a group, with the steps that provide their inputs."""
         if not self.reads_stored(group):
-            return tuple(map(self._load_references, self.media_operators(group)))
+            return tuple(map(with_benchmark_texts, self.media_operators(group)))
         # The group opens no media, so it reads stored embeddings instead of running its encoders.
         encoders = encoders_of(group.operators)
         feature_readers = [StoredFeatures(encoder.column) for encoder in encoders]
-        return (*feature_readers, *map(self._load_references, group.operators))
-
-    def _load_references(self, operator: Operator) -> Operator:
-        """Let an operator for decontamination read its benchmarks. Others stay as they are."""
-        if not isinstance(operator, ReferenceTexts):
-            return operator
-        references = BenchmarkTexts(operator.paths, operator.fields, operator.min_words)
-        return replace(operator, references=references)
+        return (*feature_readers, *map(with_benchmark_texts, group.operators))
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """Return a group's operators with the steps that decode the samples for this modality."""
@@ -606,11 +600,3 @@ class Recipe:
             if pool is not None and not (curate_only and section.name == "tokenize"):
                 pools[section.name] = pool
         return pools
-
-
-def score_schemas(recipe: Recipe) -> list[pa.Schema]:
-    """Return the schema of each score group, without the columns that earlier groups store."""
-    schemas: list[pa.Schema] = []
-    for group in recipe.scores:
-        schemas.append(score_schema(recipe.score_operators(group), schemas))
-    return schemas

@@ -34,9 +34,10 @@ from nextscale.pipelines.sources.formats.file_types import (
     table_suffix,
 )
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
+from nextscale.pipelines.sources.keys import sample_row
 from nextscale.pipelines.sources.media_files import PIECE, explain_missing
 from nextscale.pipelines.sources.records import File, SourceEntry, failure
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 
 
 def is_archive(uri: str) -> bool:

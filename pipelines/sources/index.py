@@ -36,6 +36,7 @@ from nextscale.pipelines.sources.file_groups import (
     parts_of,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
+from nextscale.pipelines.sources.keys import sample_row
 from nextscale.pipelines.sources.media_files import video_hashes, video_versions
 from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.records import Row, SourceEntry, listing_paths
@@ -47,7 +48,7 @@ from nextscale.pipelines.sources.samples import (
     listing_table,
     with_versions,
 )
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 
 logger = logging.getLogger(__name__)
 FOLDER_UNIT_FILES = 4096  # This many files of a folder are indexed together.

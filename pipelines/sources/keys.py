@@ -18,7 +18,10 @@ import posixpath
 from typing import Any
 
 from nextscale.infra.schema import PATH_HASH_PREFIX, digest, hash_file, sample_id
-from nextscale.pipelines.sources.records import Row, failure
+from nextscale.pipelines.sources.records import (
+    Row,
+    failure,
+)
 from nextscale.pipelines.sources.source import Source
 
 HASH_KEY_CHARS = 32
@@ -105,3 +108,22 @@ def _explain_missing_key(source: Source, row: Row, fields: dict[str, Any]) -> st
         f"{row['key']} has no metadata `{name}`: remove `key_column` to identify rows by their "
         f"URL, path or content{alternative}"
     )
+
+
+def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
+    """Create a row of the table `samples`.
+
+    Args:
+        source: The source that contains the sample.
+        key: The string that identifies the sample in its source. The id is derived from it.
+        uri: The file that contains the sample, relative to the source.
+        values: Further columns. Omitted columns are stored as null.
+    """
+    return {
+        "sample_id": sample_id(source.name, key),
+        "source": source.name,
+        "key": key,
+        "uri": uri,
+        "media": source.media,
+        **values,
+    }

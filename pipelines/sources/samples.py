@@ -13,10 +13,10 @@ from nextscale.pipelines.sources.formats.file_types import (
     table_suffix,
 )
 from nextscale.pipelines.sources.formats.metadata import clean_sample
-from nextscale.pipelines.sources.keys import identify_by_column
+from nextscale.pipelines.sources.keys import identify_by_column, sample_row
 from nextscale.pipelines.sources.media_files import zip_problem
 from nextscale.pipelines.sources.records import SourceEntry
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 
 LISTING = pa.schema(
     [

@@ -24,7 +24,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range, derived
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath
-from nextscale.infra.schema import Content, sample_id
+from nextscale.infra.schema import Content
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.text import check_encoding
@@ -582,25 +582,6 @@ def find_modality(name: str) -> Modality:
 
 def all_modalities() -> list[Modality]:
     return [find_modality(name) for name in MODALITIES]
-
-
-def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
-    """Create a row of the table `samples`.
-
-    Args:
-        source: The source that contains the sample.
-        key: The string that identifies the sample in its source. The id is derived from it.
-        uri: The file that contains the sample, relative to the source.
-        values: Further columns. Omitted columns are stored as null.
-    """
-    return {
-        "sample_id": sample_id(source.name, key),
-        "source": source.name,
-        "key": key,
-        "uri": uri,
-        "media": source.media,
-        **values,
-    }
 
 
 def check_name(kind: str, name: str) -> None:

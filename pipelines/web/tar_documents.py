@@ -26,9 +26,10 @@ from nextscale.pipelines.sources.formats.metadata import to_json
 from nextscale.pipelines.sources.formats.parquet import explain
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file
 from nextscale.pipelines.sources.formats.tar_records import keyed_members
+from nextscale.pipelines.sources.keys import sample_row
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.records import File, Row, SourceEntry, failure
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.texts.messages import IMAGES as IMAGE_COLUMNS
 
 

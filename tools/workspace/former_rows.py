@@ -60,7 +60,7 @@ def _collect_unused_ids(
         ids = f"SELECT unnest({ORIGINS}) FROM {scan_files(storage, files.paths)}"
         con.execute(f"DELETE FROM unused WHERE sample_id IN ({ids})")
 
-    other_tables = catalog.table_paths(storage, set(Tables) - set(document_kinds))
+    other_tables = catalog.table_paths(storage, set(Tables) - document_kinds)
     groups = [parquet_files(storage, table, "sample_id") for table in other_tables]
     for group in (*groups, list_readable(storage, ["sample_id"])):
         paths = sorted(set(group).difference(former))

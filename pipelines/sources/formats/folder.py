@@ -34,10 +34,11 @@ from nextscale.pipelines.sources.formats.metadata import (
 )
 from nextscale.pipelines.sources.formats.tables import reader_version
 from nextscale.pipelines.sources.formats.video_rows import clip_key
+from nextscale.pipelines.sources.keys import sample_row
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import zip_problem
 from nextscale.pipelines.sources.records import File, SourceEntry, failure
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.sources.table_options import Annotations
 
 METADATA_TABLES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")

@@ -30,10 +30,11 @@ from nextscale.pipelines.sources.formats.metadata import (
 )
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
 from nextscale.pipelines.sources.formats.video_rows import clip_key
+from nextscale.pipelines.sources.keys import sample_row
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
 from nextscale.pipelines.sources.records import File, SourceEntry, failure
-from nextscale.pipelines.sources.source import Source, sample_row
+from nextscale.pipelines.sources.source import Source
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import Input, is_transient
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import score_schemas
+from nextscale.pipelines.recipes.score_schemas import score_schemas
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
 from nextscale.pipelines.stages.filter_and_resample import filter_captions

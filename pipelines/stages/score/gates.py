@@ -20,7 +20,8 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.pipelines.decisions.columns import GROUP_COUNTS, rule_columns
 from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule, may_keep_sql
-from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.score_schemas import score_schemas
 from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.index_sources.overrides import list_drops

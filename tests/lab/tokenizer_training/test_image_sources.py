@@ -140,11 +140,9 @@ def test_reading_images_in_order_reads_each_row_group_once(
     assert names == {"image", "height", "width", "source_file"}
 
 
-def test_random_batches_reuse_each_row_group_for_many_images(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    documents: list[Document] = [["pad", n] for n in range(64 * 40)]
-    table = write_documents(Storage(str(tmp_path)), "many", [documents])
+@pytest.fixture
+def row_group_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of each row group that is read during the test."""
     row_group_reads: list[int] = []
     original = pq.ParquetFile.read_row_group
 
@@ -153,10 +151,31 @@ def test_random_batches_reuse_each_row_group_for_many_images(
         return original(self, group, columns=columns)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", counted)
-    # A row group has 64 rows. The cache holds the four groups of a step, and the four that the
-    # prefetched steps may need while a thread waits for a core.
-    row_group_bytes = 64 * len(jpeg(0))
-    images = open_images(documents=[table], short_side=1_000, cache_bytes=8 * row_group_bytes)
+    return row_group_reads
+
+
+def _open_row_groups(folder: Path, num_cached: int) -> ImageDataset:
+    """Write 40 row groups of 64 images, and open them with a cache for ``num_cached`` groups."""
+    documents: list[Document] = [["pad", n] for n in range(64 * 40)]
+    table = write_documents(Storage(str(folder)), "many", [documents])
+    cache_bytes = num_cached * 64 * len(jpeg(0))
+    return open_images(documents=[table], short_side=1_000, cache_bytes=cache_bytes)
+
+
+def test_threads_that_need_the_same_row_group_wait_for_a_single_read(
+    tmp_path: Path, row_group_reads: list[int]
+) -> None:
+    images = _open_row_groups(tmp_path, num_cached=80)  # No order of the threads evicts a group.
+    create_batch = partial(_step, Learning(batch_size=4, level_512_share=0.0), images)
+    with closing(prefetch(create_batch, 0, 48, 3)) as batches:
+        assert len(list(batches)) == 48
+    assert len(row_group_reads) == len(set(row_group_reads)) > 4
+
+
+def test_random_batches_reuse_each_row_group_for_many_images(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row_group_reads: list[int]
+) -> None:
+    images = _open_row_groups(tmp_path, num_cached=8)
     draw_counts = Counter[int]()
     learning = Learning(batch_size=4, level_512_share=0.0)
     original_rgb = DecodedImages.rgb
@@ -165,14 +184,12 @@ def test_random_batches_reuse_each_row_group_for_many_images(
         "rgb",
         lambda self, number: draw_counts.update([number]) or original_rgb(self, number),
     )
-    create_batch = partial(_step, learning, images)
-    # Threads that need the same row group wait for a single read.
-    with closing(prefetch(create_batch, 0, 160, 3)) as batches:
-        assert len(list(batches)) == 160
+    # With threads, their timing would decide which groups the cache evicts.
+    for step in range(160):
+        _step(learning, images, step)
     assert draw_counts.total() == 4 * 160
     # Each of the 4 images of a batch changes its row group every 16 steps, so about 10 times.
-    # Prefetching threads cause a few more reads.
-    assert 4 * 9 <= len(row_group_reads) <= 4 * 11 * 1.2
+    assert 4 * 9 <= len(row_group_reads) <= 4 * 11
     # Independent draws of 640 among 2,560 images would give 567 distinct images.
     assert len(draw_counts) > 450
 

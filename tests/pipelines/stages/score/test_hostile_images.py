@@ -35,7 +35,7 @@ from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.stages.score.score import score_source
+from tests.pipelines.scoring import score_source
 
 source = Source(name="web", kind="folder", path=sys.argv[1])
 group = replace(default_scores()[0], pool=Pool(unit_rows=64, batch_rows=16))
