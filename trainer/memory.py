@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.memory import is_out_of_gpu_memory, is_out_of_memory
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.config import LoopConfig
@@ -116,7 +117,11 @@ def explain_out_of_memory(
         if ranks.device.type == "cuda" and _min_bytes(model, config, ranks.size) > _capacity(ranks):
             raise torch.OutOfMemoryError
         yield
-    except torch.OutOfMemoryError:
+    except (MemoryError, RuntimeError) as error:
+        # The settings for a GPU would not help if the host's memory has run out.
+        is_device_full = is_out_of_gpu_memory if ranks.device.type == "cuda" else is_out_of_memory
+        if not is_device_full(error):
+            raise
         num_parameters = _count_values(model.parameters())
         raise ConfigError(
             f"training {num_parameters / 1e6:,.0f} million parameters on packs of {num_tokens:,} "

@@ -6,9 +6,10 @@ path would keep running old weights under the fingerprint of the new ones.
 
 import ctypes
 import os
+import re
 import resource
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import lru_cache, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,17 @@ if TYPE_CHECKING:
 
 
 MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # It contains the limit of a container.
+# Most native libraries have no exception type for a failed allocation, so only its text shows it.
+_GPU_MEMORY_MESSAGE = re.compile(
+    r"(CUDA|HIP|MPS)\b.* out of memory"  # The runtime, the driver, Triton and Apple's GPU.
+    r"|_ALLOC_FAILED|_DEVICE_ALLOCATION_FAILED"  # cuBLAS, cuFFT, cuSOLVER and cuDNN.
+)
+_OTHER_MEMORY_MESSAGE = re.compile(
+    r"can't allocate memory"  # PyTorch's CPU allocator.
+    r"|Failed to allocate memory|is smaller than requested bytes"  # ONNX Runtime.
+    r"|Insufficient memory"  # OpenCV.
+    r"|std::bad_alloc|_HOST_ALLOCATION_FAILED"  # C++ and cuDNN.
+)
 
 _max_rows = sys.maxsize
 _model_caches: list[Any] = []
@@ -138,12 +150,31 @@ def limit_batch_rows(rows: int) -> None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an error, or its cause, means that memory has run out."""
-    error_types: tuple[type[BaseException], ...] = (MemoryError,)
+    """Return whether an error, or one of its causes, means that any memory has run out."""
+    return is_out_of_gpu_memory(error) or any(
+        isinstance(cause, MemoryError) or _OTHER_MEMORY_MESSAGE.search(str(cause))
+        for cause in _with_causes(error)
+    )
+
+
+def is_out_of_gpu_memory(error: BaseException) -> bool:
+    """Return whether an error, or one of its causes, means that a GPU's memory has run out."""
     torch_module = sys.modules.get("torch")  # A process without PyTorch should not import it.
-    if torch_module is not None:
-        error_types += (torch_module.OutOfMemoryError,)
-    return isinstance(error, error_types) or isinstance(error.__cause__, error_types)
+    error_types = () if torch_module is None else (torch_module.OutOfMemoryError,)
+    return any(
+        isinstance(cause, error_types) or _GPU_MEMORY_MESSAGE.search(str(cause))
+        for cause in _with_causes(error)
+    )
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, and the chain of errors from which it was raised."""
+    seen_ids = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen_ids:  # `raise error from error` is a cycle.
+        seen_ids.add(id(cause))
+        yield cause
+        cause = cause.__cause__
 
 
 def to_device(batch: "torch.Tensor", device: "str | torch.device") -> "torch.Tensor":

@@ -178,6 +178,12 @@ def test_running_out_of_memory_in_a_step_suggests_smaller_packs(config, monkeypa
         train(config)
 
 
+def test_an_allocators_plain_error_also_suggests_smaller_packs(config, monkeypatch):
+    monkeypatch.setattr("nextscale.trainer.train.finish_pass", lambda _: torch.empty(2**58))
+    with pytest.raises(ConfigError, match="lower tokens_per_pack"):
+        train(config)
+
+
 @pytest.fixture(scope="module")
 def trained(run_config, tmp_path_factory) -> TrainConfig:
     """A complete run of 6 steps."""

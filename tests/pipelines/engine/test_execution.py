@@ -408,6 +408,30 @@ def test_too_many_failures_stop_the_phase(tmp_path: Path, log: Path) -> None:
     assert run_phase(storage, make_phase(operator, **large_input)).num_rows == 600
 
 
+@dataclass(frozen=True)
+class GreedySquare(Operator):
+    """A custom operator, for which PyTorch's allocator really fails with more than two rows."""
+
+    reads: ClassVar[tuple[str, ...]] = ("number",)
+    writes: ClassVar[pa.Schema] = pa.schema([SCHEMA.field("square")])
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        import torch
+
+        if len(batch) > 2:
+            torch.empty(2**60, dtype=torch.uint8)
+        squares = [number**2 for number in batch["number"].to_pylist()]
+        return batch.append_column("square", pa.array(squares, pa.int64()))
+
+
+def test_a_failed_allocation_of_pytorch_halves_the_batch(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path / "workspace"))
+    with this_process():  # A worker would need seconds to import PyTorch.
+        run_phase(storage, make_phase(GreedySquare(), batch_rows=16, unit_rows=16))
+    [run] = storage.names("runs")
+    assert storage.read_json(f"runs/{run}")["smaller_batches"] > 0
+
+
 def test_workers_that_run_out_of_memory_continue_with_smaller_batches(
     tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
