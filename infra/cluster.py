@@ -7,6 +7,7 @@ import itertools
 import json
 import logging
 import os
+import re
 import shutil
 import signal
 import socket
@@ -23,6 +24,7 @@ from typing import Any
 
 import psutil
 import ray
+from ray._private.ray_logging import stdout_deduplicator
 from ray.data import DataContext
 
 from nextscale.infra import nodes
@@ -82,6 +84,8 @@ DATA_SETTINGS = {
     "raise_original_map_exception": True,  # Otherwise, a worker's exception arrives only as text.
 }
 DATA_LOGGERS = ("ray.data", "ray.data._internal.execution.streaming_executor")
+# Ray prints this to stdout whenever tasks wait for a group of nodes that has reached its limit.
+FULL_GROUP_WARNING = re.compile("There are tasks with infeasible resource requests")
 
 
 @contextmanager
@@ -118,6 +122,9 @@ def session(
             restore.enter_context(_new_session(address, num_cpus, secrets, modules))
         if address if is_new else nodes.has_autoscaler():
             restore.enter_context(nodes.expect_more(wait_s))
+            if stdout_deduplicator.skip_re is None:  # Ray only reads its variable at the import.
+                restore.callback(setattr, stdout_deduplicator, "skip_re", None)
+                stdout_deduplicator.skip_re = FULL_GROUP_WARNING
 
         context = DataContext.get_current()
         for name, setting in DATA_SETTINGS.items():

@@ -4,7 +4,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,7 +21,8 @@ from nextscale.infra.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 POLL_S = 1.0
-MIN_ANSWER_S = 60.0  # An autoscaler only looks at the requests every 5 s.
+AUTOSCALER_INTERVAL_S = 5.0  # An autoscaler only looks at the requests this often.
+MIN_ANSWER_S = 12 * AUTOSCALER_INTERVAL_S
 BUSY_GPU_S = 60.0  # A node whose GPUs stay reserved by others for this time is not tested.
 _UNLIMITED_WORKERS = 1 << 20
 _ONE_GPU = {"GPU": 1}
@@ -119,6 +120,86 @@ def wait_for_workers(
     return min(workers or num_fitting, num_fitting)
 
 
+class RefusedRequest:
+    """Gets the allowed part of a request for nodes that the autoscaler has refused.
+
+    Ray Data asks for twice its workers, with CPUs and GPUs in one request. Version 2 of the
+    autoscaler ignores a request that it cannot meet in full, so a phase would stay below the limits
+    of its groups. For waiting tasks, it starts as many nodes as it may. Each missing worker is
+    therefore represented by an empty task, which only a new node can run.
+    """
+
+    def __init__(self) -> None:
+        self._is_needed = may_grow() and has_autoscaler()
+        self._tasks: list[ray.ObjectRef] = []
+        self._node_ids: list[str] = []
+        self._missing_workers: list[dict[str, float]] = []
+
+    def update(self) -> None:
+        """Replace the waiting tasks if the refused request or the nodes have changed."""
+        if not self._is_needed:
+            return
+        with suppress(ray.exceptions.RayError):  # The head may be busy, and the next call repeats.
+            node_ids = sorted(node["NodeID"] for node in _list_nodes())
+            missing_workers = _list_missing_workers()
+            if (node_ids, missing_workers) == (self._node_ids, self._missing_workers):
+                return
+            self.close()
+            self._tasks = [_wait_for_new_node(bundle, node_ids) for bundle in missing_workers]
+            self._node_ids = node_ids
+            self._missing_workers = missing_workers
+
+    def close(self) -> None:
+        """Cancel the waiting tasks."""
+        while self._tasks:
+            ray.cancel(self._tasks.pop())
+
+
+def _list_missing_workers() -> list[dict[str, float]]:
+    """Return the resources of each worker in the refused request for which no node has room."""
+    state = _read_autoscaler_state(GcsClient(ray.get_runtime_context().gcs_address))
+    missing_workers = []
+    for constraint in state.infeasible_cluster_resource_constraints:
+        for item in constraint.resource_requests:
+            bundle = dict(item.request.resources_bundle)
+            num_gpus = bundle.get("GPU", 0)
+            if num_gpus and _has_free_gpus(num_gpus):
+                continue  # The CPUs cannot feed the present GPUs, so further ones would be idle.
+            num_fitting = _count_fitting(bundle.get("CPU", 0), num_gpus, bundle.get("memory", 0))
+            missing_workers += [bundle] * max(0, item.count - num_fitting)
+    return sorted(missing_workers, key=lambda bundle: sorted(bundle.items()))
+
+
+def _has_free_gpus(num_gpus: float) -> bool:
+    """Return whether another worker with this share of a GPU could start on the present nodes."""
+    total = sum(node["Resources"].get("GPU", 0) for node in _list_nodes())
+    free = ray.available_resources().get("GPU", 0)  # type: ignore[no-untyped-call]
+    num_workers: int = round((total - free) / num_gpus)
+    return num_workers < _count_fitting(0, num_gpus, 0)
+
+
+def _wait_for_new_node(bundle: dict[str, float], node_ids: list[str]) -> ray.ObjectRef:
+    """Start an empty task that needs a worker's resources on a node other than ``node_ids``."""
+    task = _empty_task.options(
+        num_cpus=bundle.get("CPU", 0),
+        num_gpus=bundle.get("GPU", 0),
+        memory=bundle.get("memory"),
+        label_selector={"ray.io/node-id": f"!in({','.join(node_ids)})"},
+    )
+    return task.remote()
+
+
+@ray.remote(max_retries=0)
+def _empty_task() -> None:
+    pass
+
+
+def _read_autoscaler_state(client: GcsClient) -> Any:
+    """Return the last `AutoscalingState` that version 2 of the autoscaler has reported."""
+    reply = autoscaler_pb2.GetClusterStatusReply  # type: ignore[attr-defined]
+    return reply.FromString(client.get_cluster_status()).autoscaling_state
+
+
 def default_gpus() -> float:
     """Return the default GPUs per worker: 1 if the session has, had or can start one, or else 0."""
     if _count_fitting(0, 1, 0):
@@ -166,8 +247,7 @@ def _answer_of_version_2(client: GcsClient) -> Callable[[], bool | None]:
     seen_versions: set[int] = set()
 
     def read() -> bool | None:
-        reply = autoscaler_pb2.GetClusterStatusReply  # type: ignore[attr-defined]
-        state = reply.FromString(client.get_cluster_status()).autoscaling_state
+        state = _read_autoscaler_state(client)
         for constraint in state.infeasible_cluster_resource_constraints:
             if any("GPU" in item.request.resources_bundle for item in constraint.resource_requests):
                 return False

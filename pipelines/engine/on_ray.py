@@ -23,7 +23,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache, partial
 from itertools import groupby
 from typing import Any, cast
@@ -35,7 +35,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import ConfigError, PluginError, WorkerError
 from nextscale.infra.networks.memory import limit_batch_rows, max_batch_rows, release_models
-from nextscale.infra.nodes import list_cpu_nodes, may_grow
+from nextscale.infra.nodes import AUTOSCALER_INTERVAL_S, RefusedRequest, list_cpu_nodes, may_grow
 from nextscale.infra.plugins import code_versions, require_versions
 from nextscale.infra.store.fence import fenced
 from nextscale.infra.tables.names import stage_of
@@ -105,7 +105,12 @@ def run_on_ray(
     # Workers use these versions to check that they have loaded the same custom code as the driver.
     versions = code_versions(code_of(job.phase.all_operators))
     reference = ray.put((Paged(jobs), board, phase_id, versions))
-    with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_INTERVAL_S):
+    with (
+        PhaseMetrics(progress) as metrics,
+        repeat(read_board, REPORT_INTERVAL_S),
+        closing(RefusedRequest()) as refused_request,
+        repeat(refused_request.update, AUTOSCALER_INTERVAL_S),
+    ):
         for summary in _summaries(job, reference, units, sized):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
             yield summary

@@ -39,8 +39,8 @@ class Provider(node_provider.FakeMultiNodeProvider):
         super().create_node_with_resources_and_labels(config, tags, count, resources, labels)
 
 
-def manifest_groups(**max_nodes):
-    """Return these groups of the job for GPUs. Each starts empty, with 1 of each resource or 0."""
+def manifest_groups(gpus_per_node=1, **max_nodes):
+    """Return these groups of the job for GPUs. Each starts empty, and a node has at most 1 CPU."""
     job = yaml.safe_load((DEPLOY / "kubernetes/job.yaml").read_text())
     patches = yaml.safe_load((DEPLOY / "kubernetes-gpu/gpu-workers.yaml").read_text())
     groups = {}
@@ -50,7 +50,8 @@ def manifest_groups(**max_nodes):
         gpus = container["resources"]["limits"].get("nvidia.com/gpu", 0)
         name = spec["groupName"]
         if name in max_nodes:
-            groups[name] = _group(max_nodes[name], CPU=min(1, int(cpus)), GPU=min(1, int(gpus)))
+            resources = {"CPU": min(1, int(cpus)), "GPU": min(gpus_per_node, int(gpus))}
+            groups[name] = _group(max_nodes[name], **resources)
     return groups
 
 
@@ -87,20 +88,21 @@ class Cluster:
 
 
 @contextmanager
-def autoscaled_cluster(log: Path, idle_s, **max_nodes):
+def autoscaled_cluster(log: Path, idle_s, gpus_per_node=1, **max_nodes):
     """Yield a `Cluster` whose head has no CPUs."""
     [port] = free_ports(1)
     address = f"127.0.0.1:{port}"
     provider = {"type": "external", "module": f"{__name__}.Provider", "gcs_address": address}
     flags = "launch_multiple use_node_id_as_ip disable_node_updaters disable_launch_config_check"
     provider |= dict.fromkeys(flags.split(), True)
+    groups = manifest_groups(gpus_per_node, **max_nodes)
     config = {
         "cluster_name": "test",
         "provider": provider,
         "max_workers": 100,
         "idle_timeout_minutes": idle_s / 60,
         "head_node_type": "ray.head.default",
-        "available_node_types": {"ray.head.default": _group(0), **manifest_groups(**max_nodes)},
+        "available_node_types": {"ray.head.default": _group(0), **groups},
         "auth": {},
         "file_mounts": {},
     }

@@ -1,15 +1,19 @@
 """Runs on a cluster that starts empty, grows and shrinks. Its GPUs are only numbers."""
 
+import io
 import itertools
 import json
 import subprocess
 import sys
+import tarfile
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 
 import nextscale
 from nextscale.examples.demo.photographs import read_photographs
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.store.storage import Storage
 from tests.chat_server import chat_server, completion
 from tests.clusters.autoscaler import autoscaled_cluster
@@ -19,10 +23,11 @@ from tests.clusters.servers import wait_until
 pytestmark = pytest.mark.nightly
 
 OPERATORS = """
-import os, pathlib, time
+import itertools, os, pathlib, time
 from dataclasses import dataclass
 
 import pyarrow as pa
+import ray
 
 import nextscale
 
@@ -35,6 +40,19 @@ class HasGpu(nextscale.Operator):
     def __call__(self, batch):
         has_gpu = bool(os.environ.get("CUDA_VISIBLE_DEVICES"))
         return batch.append_column("has_gpu", pa.array([has_gpu] * len(batch)))
+
+row_numbers = itertools.count()
+
+@dataclass(frozen=True)
+class SlowOnGpu(HasGpu):
+    def __call__(self, batch):
+        node_id = ray.get_runtime_context().get_node_id()
+        pathlib.Path(f"gpu-{node_id}-{ray.get_gpu_ids()[0]}").touch()
+        for _ in range(len(batch)):
+            # Ray Data only doubles its request after a first block, so that one is faster.
+            if not os.path.exists("continue"):
+                time.sleep(0.02 if next(row_numbers) < 128 else 0.4)
+        return super().__call__(batch)
 
 def wait(batch):
     pathlib.Path("waiting").touch()
@@ -74,18 +92,51 @@ def test_a_gpu_node_runs_only_while_a_model_needs_it(tmp_path):
     waits = {"use": "own:wait", "reads": ["width"], "columns": {"one": "int32"}}
     pool = {"unit_rows": 1, "workers": 8}
     write_recipe(tmp_path, {"name": "slow", "gate": "has_gpu", "operators": [waits], "pool": pool})
-    with autoscaled_cluster(tmp_path / "head.txt", idle_s=10, cpu=2, gpu=2) as cluster:
+    with autoscaled_cluster(tmp_path / "head.txt", idle_s=10, cpu=3, gpu=2) as cluster:
         line = f"curate recipe.yaml --ray {cluster.address}"
         command = Command(tmp_path, line, **cluster.variables)
         wait_until(lambda: command.poll() is not None or (tmp_path / "waiting").exists())
         assert command.poll() is None, command.log.read_text()
         # The waiting phase wants more CPUs than the group has.
-        wait_until(lambda: len(cluster.list_nodes("cpu")) == 2 and not cluster.list_nodes("gpu"))
+        wait_until(lambda: len(cluster.list_nodes("cpu")) == 3 and not cluster.list_nodes("gpu"))
         num_gpu_nodes = len(cluster.list_nodes("gpu", with_ended=True))
         (tmp_path / "continue").touch()
         command.finish()
         assert len(cluster.list_nodes("gpu", with_ended=True)) == num_gpu_nodes
     assert count_on_gpu(tmp_path) == 8
+
+
+def test_a_phase_gets_all_allowed_gpu_nodes_although_it_asks_for_more(tmp_path):
+    # Ray Data doubles its request from 4 GPUs to 8, but the group only allows 6.
+    num_images = 6_000  # The phase must have enough blocks for all workers, and outlast the growth.
+    image = encode_jpeg(np.zeros((32, 32, 3), np.uint8))
+    with tarfile.open(tmp_path / "photos.tar", "w") as tar:
+        for number in range(num_images):
+            member = tarfile.TarInfo(f"{number}.jpg")
+            member.size = len(image)
+            tar.addfile(member, io.BytesIO(image))
+    (tmp_path / "own.py").write_text(OPERATORS)
+    recipe = {"dataset": "photos", "workspace": "ws", "documents": {"allow_no_text": True}}
+    recipe["sources"] = [{"name": "a", "kind": "webdataset", "path": "photos.tar"}]
+    operators = [{"use": "own:SlowOnGpu"}]
+    recipe["scores"] = [{"name": "model", "operators": operators, "pool": {"unit_rows": 128}}]
+    (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
+
+    def count_used_gpus():
+        return len(list(tmp_path.glob("gpu-*")))
+
+    limits = {"gpus_per_node": 2, "cpu": 1, "gpu": 3}
+    with autoscaled_cluster(tmp_path / "head.txt", idle_s=300, **limits) as cluster:
+        line = f"curate recipe.yaml --ray {cluster.address} --yes"
+        command = Command(tmp_path, line, **cluster.variables)
+        try:
+            wait_until(lambda: command.poll() is not None or count_used_gpus() == 6)
+        finally:
+            (tmp_path / "continue").touch()
+            command.finish()
+    assert count_used_gpus() == 6
+    assert "infeasible" not in command.log.read_text()
+    assert count_on_gpu(tmp_path) == num_images
 
 
 def test_a_cluster_without_gpus_grows_for_plain_tasks_and_runs_models_on_cpus(tmp_path):
