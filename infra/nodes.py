@@ -3,6 +3,7 @@
 import json
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -158,16 +159,24 @@ class RefusedRequest:
 def _list_missing_workers() -> list[dict[str, float]]:
     """Return the resources of each worker in the refused request for which no node has room."""
     state = _read_autoscaler_state(GcsClient(ray.get_runtime_context().gcs_address))
-    missing_workers = []
+    # Ray Data adds an estimate of memory to some workers of a stage, so memory is not in the key.
+    counts: Counter[tuple[float, float]] = Counter()
+    memory_bytes: Counter[tuple[float, float]] = Counter()
     for constraint in state.infeasible_cluster_resource_constraints:
         for item in constraint.resource_requests:
-            bundle = dict(item.request.resources_bundle)
-            num_gpus = bundle.get("GPU", 0)
-            if num_gpus and _has_free_gpus(num_gpus):
-                continue  # The CPUs cannot feed the present GPUs, so further ones would be idle.
-            num_fitting = _count_fitting(bundle.get("CPU", 0), num_gpus, bundle.get("memory", 0))
-            missing_workers += [bundle] * max(0, item.count - num_fitting)
-    return sorted(missing_workers, key=lambda bundle: sorted(bundle.items()))
+            bundle = item.request.resources_bundle
+            shape = bundle.get("CPU", 0), bundle.get("GPU", 0)
+            counts[shape] += item.count
+            memory_bytes[shape] = max(memory_bytes[shape], int(bundle.get("memory", 0)))
+
+    missing_workers = []
+    for (num_cpus, num_gpus), count in sorted(counts.items()):
+        if num_gpus and _has_free_gpus(num_gpus):
+            continue  # The CPUs cannot feed the present GPUs, so further ones would be idle.
+        memory = memory_bytes[num_cpus, num_gpus]
+        num_missing = max(0, count - _count_fitting(num_cpus, num_gpus, memory))
+        missing_workers += [{"CPU": num_cpus, "GPU": num_gpus, "memory": memory}] * num_missing
+    return missing_workers
 
 
 def _has_free_gpus(num_gpus: float) -> bool:
@@ -181,9 +190,9 @@ def _has_free_gpus(num_gpus: float) -> bool:
 def _wait_for_new_node(bundle: dict[str, float], node_ids: list[str]) -> ray.ObjectRef:
     """Start an empty task that needs a worker's resources on a node other than ``node_ids``."""
     task = _empty_task.options(
-        num_cpus=bundle.get("CPU", 0),
-        num_gpus=bundle.get("GPU", 0),
-        memory=bundle.get("memory"),
+        num_cpus=bundle["CPU"],
+        num_gpus=bundle["GPU"],
+        memory=bundle["memory"] or None,
         label_selector={"ray.io/node-id": f"!in({','.join(node_ids)})"},
     )
     return task.remote()
