@@ -182,7 +182,7 @@ def _list_missing_workers() -> list[dict[str, float]]:
 def _has_free_gpus(num_gpus: float) -> bool:
     """Return whether another worker with this share of a GPU could start on the present nodes."""
     total = sum(node["Resources"].get("GPU", 0) for node in _list_nodes())
-    free = ray.available_resources().get("GPU", 0)  # type: ignore[no-untyped-call]
+    free = ray.available_resources().get("GPU", 0)
     num_workers: int = round((total - free) / num_gpus)
     return num_workers < _count_fitting(0, num_gpus, 0)
 
