@@ -25,6 +25,7 @@ import torch
 from torch.utils.serialization import config as serialization_config
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.memory import is_out_of_memory
 from nextscale.infra.store.folders import Location, download_files, is_url, locate
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.checkpoint import (
@@ -184,9 +185,9 @@ def start_engine(
             _load_engine(folder, engine)
             if universal:
                 _load_frozen(folder, engine)
-        except torch.OutOfMemoryError:
-            raise  # The caller reports this error with its own remedies.
         except (*LOAD_ERRORS, ZeRORuntimeException) as error:
+            if is_out_of_memory(error):
+                raise  # The caller reports this error with its own remedies.
             if universal:  # The conversion has read the original files without an error.
                 raise _unusable_conversion(checkpoint, state, error) from None
             check_engine_files(checkpoint, folder / _TAG, state, ranks.rank)

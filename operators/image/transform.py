@@ -10,6 +10,7 @@ import numpy as np
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.imported_code import hash_code
+from nextscale.infra.networks.memory import is_out_of_memory
 from nextscale.infra.networks.named_files import hash_named_files
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.recipe_paths import resolve_files
@@ -77,9 +78,9 @@ class Transform:
             result = function(
                 image.copy(), **{name: row[name] for name in self.reads}, **self.options
             )
-        except MemoryError:
-            raise
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:
+            if is_out_of_memory(error):
+                raise
             raise DecodeError(FAILED, str(wrap_error(self.use, error))) from None
 
         is_array = isinstance(result, np.ndarray)

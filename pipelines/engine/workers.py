@@ -339,7 +339,7 @@ class UnitWorker:
                     tables.append(run(rows))
                 num_done += len(rows)
                 continue
-            except (MemoryError, RuntimeError) as error:
+            except Exception as error:  # Errors of ONNX Runtime and OpenCV are not RuntimeErrors.
                 if len(rows) < 2 or not is_out_of_memory(error):
                     raise
             # This is outside the handler, because the exception keeps the operator's memory alive.
