@@ -2,7 +2,7 @@
 
 import os
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch
@@ -10,9 +10,14 @@ else:  # Without PyTorch, there is no process group and no loader.
     torch = None
 
 
+def get_worker_info() -> Any:
+    """Return PyTorch's description of this loader worker, or None outside of a worker."""
+    return None if torch is None else torch.utils.data.get_worker_info()
+
+
 def find_worker() -> tuple[int, int]:
     """Return this loader worker's id and the number of workers, or (0, 1) outside of a worker."""
-    worker = None if torch is None else torch.utils.data.get_worker_info()
+    worker = get_worker_info()
     return (0, 1) if worker is None else (worker.id, worker.num_workers)
 
 

@@ -35,20 +35,16 @@ from nextscale.packing.packs import (
     protect_loader_worker,
     with_prompts_of_epoch,
 )
-from nextscale.packing.ranks import find_rank, find_worker, has_process_group
+from nextscale.packing.ranks import find_rank, find_worker, get_worker_info, has_process_group
 from nextscale.packing.read_ahead import read_ahead
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch
-    from torch.utils.data import IterableDataset, get_worker_info
+    from torch.utils.data import IterableDataset
 else:  # Without PyTorch, the stream is a plain iterable.
     from collections.abc import Iterable as IterableDataset
 
     torch = None
-
-    def get_worker_info():
-        """Return None, because there are no loader workers without PyTorch."""
-        return
 
 
 logger = logging.getLogger(__name__)

@@ -6,17 +6,23 @@ from typing import Any
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import literal
+from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.reference_images import ReferenceImages
+from nextscale.operators.encoders import use_encoder
 from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
     Operator,
 )
+from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule
 from nextscale.pipelines.decisions.settings import Decide
-from nextscale.pipelines.sources.benchmarks import BenchmarkTexts
+from nextscale.pipelines.recipes.sections import (
+    ScoreGroup,
+)
 from nextscale.pipelines.sources.source import Source
 
 
@@ -104,9 +110,18 @@ def with_embedding_thresholds(duplicates: Duplicates, model: str) -> Duplicates:
     return replace(duplicates, **searches)
 
 
-def with_benchmark_texts(operator: Operator) -> Operator:
-    """Let an operator for decontamination read its benchmarks. Others stay as they are."""
-    if not isinstance(operator, ReferenceTexts):
-        return operator
-    references = BenchmarkTexts(operator.paths, operator.fields, operator.min_words)
-    return replace(operator, references=references)
+def with_encoder(
+    group: ScoreGroup, encoder: ImageFeatures | None, inner_images: str, *, has_captions: bool
+) -> ScoreGroup:
+    """Give a group's operators the recipe's encoder, and the columns of the recipe's modality."""
+
+    def complete(operator: Operator) -> Operator:
+        if isinstance(operator, InnerEmbeddings):
+            return replace(operator, model=operator.model or encoder, images=inner_images)
+        if isinstance(operator, ReferenceTexts) and has_captions:
+            return replace(operator, of="caption")  # Such samples have no other text.
+        if isinstance(operator, RequestParameters):
+            return operator.with_recipe_encoder(encoder)
+        return use_encoder(operator, encoder)
+
+    return replace(group, operators=tuple(map(complete, group.operators)))

@@ -36,11 +36,10 @@ from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.tables.versions import KEEP_DAYS
-from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.inner_references import InnerReferences
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.embeddings.stored_features import StoredFeatures
-from nextscale.operators.encoders import encoders_of, use_encoder, with_encoders
+from nextscale.operators.encoders import encoders_of, with_encoders
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.perceptual_hash import PerceptualHash
@@ -62,8 +61,8 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.settings import Decide, Usability
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.derived import (
-    with_benchmark_texts,
     with_embedding_thresholds,
+    with_encoder,
     with_given_embeddings,
     with_level,
     with_media,
@@ -85,7 +84,7 @@ from nextscale.pipelines.recipes.validation import (
     check_noise_variants,
     check_unique,
 )
-from nextscale.pipelines.sources.benchmarks import BenchmarkImages
+from nextscale.pipelines.sources.benchmarks import BenchmarkImages, BenchmarkTexts
 from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
 from nextscale.tokenize_offline.protocol import NamedTokenizer, VisualTokenizer, check_attributes
@@ -260,22 +259,12 @@ class Recipe:
 
     def _use_encoder(self) -> None:
         """Pass the recipe's encoder to the operators, and fill in model-specific thresholds."""
-
-        def with_recipe_settings(operator: Operator) -> Operator:
-            if isinstance(operator, InnerEmbeddings):
-                model = operator.model or self.encoder
-                return replace(operator, model=model, images=self.inner_images)
-            if isinstance(operator, ReferenceTexts) and self.modality.has_captions:
-                return replace(operator, of="caption")  # Such samples have no other text.
-            if isinstance(operator, RequestParameters):
-                return operator.with_recipe_encoder(self.encoder)
-            return use_encoder(operator, self.encoder)
-
-        groups = []
-        for group in self.scores:
-            operators = tuple(with_recipe_settings(operator) for operator in group.operators)
-            groups.append(replace(group, operators=operators))
-        object.__setattr__(self, "scores", tuple(groups))
+        has_captions = self.modality.has_captions
+        scores = tuple(
+            with_encoder(group, self.encoder, self.inner_images, has_captions=has_captions)
+            for group in self.scores
+        )
+        object.__setattr__(self, "scores", scores)
 
         rules = with_threshold(self.decide.rules, self.model_of("caption_similarity"))
         object.__setattr__(self, "decide", replace(self.decide, rules=rules))
@@ -414,11 +403,18 @@ class Recipe:
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """Return all operators that run for a group, with the steps that provide their inputs."""
         if not self.reads_stored(group):
-            return tuple(map(with_benchmark_texts, self.media_operators(group)))
+            return tuple(map(self._load_references, self.media_operators(group)))
         # The group opens no media, so it reads stored embeddings instead of running its encoders.
         encoders = encoders_of(group.operators)
         feature_readers = [StoredFeatures(encoder.column) for encoder in encoders]
-        return (*feature_readers, *map(with_benchmark_texts, group.operators))
+        return (*feature_readers, *map(self._load_references, group.operators))
+
+    def _load_references(self, operator: Operator) -> Operator:
+        """Let an operator for decontamination read its benchmarks. Others stay as they are."""
+        if not isinstance(operator, ReferenceTexts):
+            return operator
+        references = BenchmarkTexts(operator.paths, operator.fields, operator.min_words)
+        return replace(operator, references=references)
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """Return a group's operators with the steps that decode the samples for this modality."""
