@@ -14,6 +14,7 @@ from nextscale.pipelines.checks.columns import check_scores
 from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import check_rule
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.mixtures.chat_tokens import chat_recipe
 from nextscale.pipelines.mixtures.components import dataset_names, distinct_datasets
 from nextscale.pipelines.mixtures.exclusions import resolve_exclusions
 from nextscale.pipelines.mixtures.recipe import Mixture, load_component_recipe, load_dataset_recipe
@@ -24,7 +25,6 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.run import check
-from nextscale.pipelines.stages.extract_codes.token_tables import chat_recipe
 from nextscale.pipelines.stages.pack.noise_variants import IMAGE_METADATA, SHARED
 from nextscale.pipelines.stages.score.gates import with_image_hashes
 

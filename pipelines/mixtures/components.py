@@ -23,6 +23,7 @@ from nextscale.pipelines.engine.table import (
     reuse_stored,
     stored,
 )
+from nextscale.pipelines.mixtures.chat_tokens import chat_phases
 from nextscale.pipelines.mixtures.needed import select_needed
 from nextscale.pipelines.mixtures.recipe import Mixture, MixtureComponent, load_dataset_recipe
 from nextscale.pipelines.mixtures.removals import count_removals
@@ -48,7 +49,6 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     calibrate_tokenizer,
     needs_calibration,
 )
-from nextscale.pipelines.stages.extract_codes.token_tables import chat_phases
 from nextscale.pipelines.stages.filter_and_resample import is_complete
 from nextscale.pipelines.stages.pack.pack import finish_packs
 from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction

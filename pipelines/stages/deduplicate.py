@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Run, Scored, select_tables
+from nextscale.pipelines.stages.settings import DeduplicationSettings
 
 
-def deduplicate(run: Run[Recipe], scored: Scored) -> Scored:
+def deduplicate(run: Run[DeduplicationSettings], scored: Scored) -> Scored:
     """Add a table for each kind of duplicates that the recipe asks for."""
     recipe = run.recipe
     if recipe.duplicates is None:

@@ -31,9 +31,9 @@ from nextscale.pipelines.decisions.copies import (
 from nextscale.pipelines.decisions.decide import COPIES
 from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Run, Scored
 from nextscale.pipelines.stages.index_sources.overrides import find_dropped, list_drops
+from nextscale.pipelines.stages.settings import FilterSettings
 
 # A clip that is cut differently is a copy if its middle lies in the dropped span.
 _SAME_CONTENT = """
@@ -45,7 +45,7 @@ _SAME_CONTENT = """
 """
 
 
-def follow_drops(run: Run[Recipe], scored: Scored) -> TableRecord | None:
+def follow_drops(run: Run[FilterSettings], scored: Scored) -> TableRecord | None:
     """Update the table of dropped images, and return its record if it lists any copies."""
     recipe = run.recipe
     table = Tables.DROPPED.of(recipe.dataset)
@@ -75,7 +75,7 @@ def follow_drops(run: Run[Recipe], scored: Scored) -> TableRecord | None:
 class DroppedTable(DriverTable):
     """The table ``dropped/<dataset>``."""
 
-    recipe: Recipe
+    recipe: FilterSettings
     names: frozenset[str]  # The keys and ids that overrides drop.
     scored: Scored
     hashed: tuple[TableRecord, ...]  # The score tables whose hashes describe whole samples.

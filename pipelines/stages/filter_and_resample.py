@@ -15,12 +15,12 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT, Decision, load_held_cuts
 from nextscale.pipelines.decisions.settings import Decide, Selection
 from nextscale.pipelines.decisions.waivers import BALANCE_SPEC, Waivers, find_selections
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Curated, Run, Scored
 from nextscale.pipelines.stages.drops import follow_drops
+from nextscale.pipelines.stages.settings import FilterSettings
 
 
-def filter_and_resample(run: Run[Recipe], scored: Scored) -> Curated:
+def filter_and_resample(run: Run[FilterSettings], scored: Scored) -> Curated:
     """Decide which samples are kept, and how often each of them is used."""
     recipe = run.recipe
     decision = Decision(
@@ -59,12 +59,12 @@ def filter_and_resample(run: Run[Recipe], scored: Scored) -> Curated:
     return Curated(**vars(scored), decisions=run.update(decision))
 
 
-def is_complete(recipe: Recipe, selection: Selection) -> bool:
+def is_complete(recipe: FilterSettings, selection: Selection) -> bool:
     """Return whether a selection ranks or counts samples, and so must apply the recipe's rules."""
     return recipe.decide.balance is not None or any(rule.top for rule in selection.rules)
 
 
-def _waive_packed(recipe: Recipe) -> Waivers:
+def _waive_packed(recipe: FilterSettings) -> Waivers:
     """Keep the samples of the recipe's packs, so that growth and takedowns do not outdate them.
 
     New settings of resampling are the user's decision about the packs, like a stricter rule.
@@ -78,7 +78,7 @@ def _waive_packed(recipe: Recipe) -> Waivers:
 
 
 def filter_captions(
-    run: Run[Recipe], curated: Curated, captions: TableRecord
+    run: Run[FilterSettings], curated: Curated, captions: TableRecord
 ) -> TableRecord | None:
     """Apply the recipe's caption rules, and return their decisions, or None if it has none.
 

@@ -14,9 +14,9 @@ from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import stored
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.document_pixels import with_pixels
 from nextscale.pipelines.stages.extract_codes.token_tables import token_phases
+from nextscale.pipelines.stages.settings import CodeSettings
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)
@@ -28,12 +28,12 @@ MIN_IMAGES = 16
 MAX_RESIDUAL_RATIO = 2.0
 
 
-def needs_calibration(recipe: Recipe) -> bool:
+def needs_calibration(recipe: CodeSettings) -> bool:
     """Return whether `calibrate_tokenizer` must run before the recipe's tokenizer can be used."""
     return isinstance(recipe.tokenizer, Latent) and recipe.tokenizer.needs_calibration
 
 
-def calibrate_tokenizer(recipe: Recipe, *documents: TableRecord) -> None:
+def calibrate_tokenizer(recipe: CodeSettings, *documents: TableRecord) -> None:
     """Fit and store the calibration of a `latent` tokenizer, unless it has one already.
 
     Call this before the recipe's tokenizer is used. The tables in ``documents`` contribute images
@@ -69,7 +69,7 @@ def calibrate_tokenizer(recipe: Recipe, *documents: TableRecord) -> None:
         Storage(folder).write(name, calibration.to_bytes())
 
 
-def check_calibration(recipe: Recipe, documents: TableRecord) -> None:
+def check_calibration(recipe: CodeSettings, documents: TableRecord) -> None:
     """Warn if the tokenizer quantizes these documents much worse than its calibration images.
 
     The check has to encode some images. It therefore only runs before a new tokens table is

@@ -6,16 +6,16 @@ The operator is `tokenize_offline.extract_codes`, and `tokenize_offline.correcti
 from nextscale.infra.sql.catalog_file import CATALOG, write_catalog
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
     calibrate_tokenizer,
     check_calibration,
 )
 from nextscale.pipelines.stages.extract_codes.token_tables import update_tokens
+from nextscale.pipelines.stages.settings import CodeSettings
 
 
-def extract_codes(run: Run[Recipe], documents: Documents) -> list[TableRecord]:
+def extract_codes(run: Run[CodeSettings], documents: Documents) -> list[TableRecord]:
     """Tokenize the documents, and return a table for each noise variant.
 
     The result is empty if the run ends before this step, or if there is nothing to pack.

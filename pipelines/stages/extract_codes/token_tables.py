@@ -1,10 +1,8 @@
 """The phases that convert documents to text tokens and multi-scale visual codes."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FEATURES, TOKENS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.migrations.default_tokenizer import refuse_bundled_codes
@@ -13,11 +11,10 @@ from nextscale.infra.tables.records import TableRecord, load_record, load_varian
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import TableAction, materialize
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.extract_codes.known_codes import find_known
-from nextscale.tokenize_offline import text
+from nextscale.pipelines.stages.settings import CodeSettings
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.extract_features import ExtractFeatures
 from nextscale.tokenize_offline.protocol import tokenizer_id
@@ -25,7 +22,7 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 def update_tokens(
-    recipe: Recipe, documents: TableRecord, run: TableAction = materialize
+    recipe: CodeSettings, documents: TableRecord, run: TableAction = materialize
 ) -> list[TableRecord]:
     """Apply ``run`` to the token table of each noise variant, and return their records.
 
@@ -79,7 +76,7 @@ def with_known(storage: Storage, phase: Phase, *others: TableRecord) -> Phase:
     return replace(phase, input=DocumentInput(documents, find_known(stored, results)))
 
 
-def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
+def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[Phase]:
     """Return the phases that tokenize the documents: one for each of ``tokenize.noise_variants``.
 
     The first one writes ``tokens/<dataset>-<level>``. The other tables differ from it only in the
@@ -112,7 +109,7 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
     return phases
 
 
-def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
+def _choose_pool(recipe: CodeSettings, section: Tokenize) -> Pool:
     """Return the worker settings for tokenizing, with a default for ``gpu_batch_rows``.
 
     A forward pass only takes images of one aspect ratio, and is padded if there are too few. A GPU
@@ -123,35 +120,3 @@ def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
         return replace(pool, num_gpus=0)
     num_documents = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
     return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or num_documents)
-
-
-def chat_recipe(recipe: Recipe) -> Recipe:
-    """Derive a recipe that tokenizes documents as chats, into ``tokens/<dataset>-chat-<level>``.
-
-    Raises ConfigError if the text vocabulary lacks the special tokens of ChatML.
-    """
-    assert recipe.tokenize is not None
-    operator = replace(recipe.tokenize.operator, chat=True)
-    section = replace(recipe.tokenize, operator=operator)
-    chats = replace(recipe, dataset=f"{recipe.dataset}-chat", tokenize=section)
-    if text.load(section.operator.vocabulary).turn_tokens is None:
-        raise ConfigError(
-            f"`chat` needs {text.TURN_START}, which the vocabulary {section.operator.vocabulary} "
-            "does not have: remove it, or use another tokenize.operator.vocabulary"
-        )
-    return chats
-
-
-def chat_phases(
-    recipe: Recipe, documents: TableRecord, tokens: Sequence[TableRecord]
-) -> list[Phase]:
-    """Return the phases that tokenize the documents as chats, reusing existing image codes.
-
-    ``tokens`` are the tables that `token_phases` has written. No image is encoded, so the phases
-    need no GPU.
-    """
-    phases = []
-    for phase, known in zip(token_phases(chat_recipe(recipe), documents), tokens, strict=True):
-        cpu_pool = replace(phase.pool, num_gpus=0)
-        phases.append(replace(with_known(recipe.storage, phase, known), pool=cpu_pool))
-    return phases

@@ -43,9 +43,9 @@ from nextscale.pipelines.decisions.copies import (
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import find_modality
 from nextscale.pipelines.stages.hold_out.split_roles import SplitPart, choose_roles
+from nextscale.pipelines.stages.settings import SplitSettings
 
 VERSION = 2  # Increase it when other samples are related, so that splits are computed again.
 
@@ -303,7 +303,7 @@ def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | Non
     return Split(dataset, (*tables, decisions), share, by)
 
 
-def held_out_table(recipe: Recipe) -> HeldOutTable:
+def held_out_table(recipe: SplitSettings) -> HeldOutTable:
     """Describe the held-out table of a recipe, whose decisions must be up to date."""
     split = load_split(recipe.storage, recipe.dataset, recipe.hold_out, recipe.hold_out_by)
     return HeldOutTable.from_splits(Tables.HELD_OUT.of(recipe.dataset), (split,))

@@ -20,7 +20,6 @@ from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import first_samples
 from nextscale.pipelines.sources.listing import Listings
@@ -28,6 +27,7 @@ from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.inputs import SampleInput, read_samples
+from nextscale.pipelines.stages.settings import IndexSettings
 
 CHECKED_ROWS = 20  # This many rows of each source are searched for URLs.
 
@@ -52,7 +52,7 @@ class LinkInput(SampleInput):
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 
 
-def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
+def download_phase(recipe: IndexSettings, source: Source, links: TableRecord) -> Phase:
     """Return the phase that downloads or generates the images for the table ``links``.
 
     It stores the images in the workspace, and their locations in ``samples/<source>``.
@@ -79,7 +79,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
     )
 
 
-def check_downloads(recipe: Recipe, listings: Listings) -> None:
+def check_downloads(recipe: IndexSettings, listings: Listings) -> None:
     """Raise ConfigError if a source has image URLs, but the recipe does not enable downloads.
 
     If downloads are enabled, check that their optional packages are installed.

@@ -10,7 +10,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import TableAction
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_phase, latest_index
 from nextscale.pipelines.sources.join import list_joins
@@ -21,9 +20,10 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.downloads import download_phase
 from nextscale.pipelines.stages.index_sources.overrides import apply_overrides
+from nextscale.pipelines.stages.settings import IndexSettings
 
 
-def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
+def index_sources(run: Run[IndexSettings]) -> tuple[TableRecord, ...]:
     """Index each source, download or generate its images if needed, and return a table for each."""
     recipe = run.recipe
     listings = run.listings or list_sources(recipe.sources)
@@ -31,7 +31,7 @@ def index_sources(run: Run[Recipe]) -> tuple[TableRecord, ...]:
     return apply_overrides(replace(run, listings=listings), samples)
 
 
-def _index_source(run: Run[Recipe], source: Source, files: list[SourceEntry]) -> TableRecord:
+def _index_source(run: Run[IndexSettings], source: Source, files: list[SourceEntry]) -> TableRecord:
     """Take the listed files of a source to its samples."""
     recipe = run.recipe
     entries, archive_files = split_archives(source, files)

@@ -8,8 +8,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.text import decode_file
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.formats.text_tables import DELIMITERS, read_rows
+from nextscale.pipelines.stages.settings import IndexSettings
 
 HEADER = ["sample", "decision", "caption"]
 # The rows differ in their number of cells, so the decision shows what separates them.
@@ -35,7 +35,7 @@ class Line(NamedTuple):
     override: Override
 
 
-def read_overrides(recipe: Recipe) -> list[Line]:
+def read_overrides(recipe: IndexSettings) -> list[Line]:
     """Parse the recipe's file of overrides, if it has one. Raises ConfigError."""
     path = recipe.overrides
     if path is None:
@@ -62,7 +62,7 @@ def read_overrides(recipe: Recipe) -> list[Line]:
     return lines
 
 
-def _parse_line(recipe: Recipe, number: int, cells: list[str]) -> Line:
+def _parse_line(recipe: IndexSettings, number: int, cells: list[str]) -> Line:
     """Return the override in the cells of one line. Raises ConfigError if they are invalid."""
     place = f"{recipe.overrides}, line {number}"
     if len(cells) not in (2, 3) or cells[1].lower() not in ("keep", "drop"):
@@ -79,7 +79,7 @@ def _parse_line(recipe: Recipe, number: int, cells: list[str]) -> Line:
     return Line(number, cells[0], Override(cells[1].lower() == "keep", caption or None))
 
 
-def check_caption(recipe: Recipe, caption: str, place: str = "caption") -> None:
+def check_caption(recipe: IndexSettings, caption: str, place: str = "caption") -> None:
     """Raise ConfigError, starting with ``place``, if a corrected caption cannot be used."""
     if not recipe.modality.has_captions:
         raise ConfigError(

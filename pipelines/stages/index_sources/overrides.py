@@ -44,7 +44,6 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.engine.table import Table, stored
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_reader import set_column
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.labels import read_labels, save_labels
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
@@ -62,6 +61,7 @@ from nextscale.pipelines.stages.index_sources.source_state import (
     leave_out_other_splits,
     read_state,
 )
+from nextscale.pipelines.stages.settings import IndexSettings
 
 logger = logging.getLogger(__name__)
 
@@ -107,7 +107,9 @@ class Resolved(NamedTuple):
     lost_labels: list[int]  # The indices among the sorted ids of the labels.
 
 
-def apply_overrides(run: Run[Recipe], samples: tuple[TableRecord, ...]) -> tuple[TableRecord, ...]:
+def apply_overrides(
+    run: Run[IndexSettings], samples: tuple[TableRecord, ...]
+) -> tuple[TableRecord, ...]:
     """Return each source's amended samples, if the dataset has ever needed any amendment.
 
     Videos get the state of their source before they are cut, and their clips get the overrides.
@@ -130,7 +132,7 @@ def apply_overrides(run: Run[Recipe], samples: tuple[TableRecord, ...]) -> tuple
     return tuple(map(run.update, tables))
 
 
-def _read_state(run: Run[Recipe], source: Source, samples: TableRecord) -> SourceState:
+def _read_state(run: Run[IndexSettings], source: Source, samples: TableRecord) -> SourceState:
     if Tables.SAMPLES.includes(samples.table) and run.recipe.index_kind(source) == Tables.VIDEOS:
         return SourceState(run.recipe.storage, source, samples)
     listing = run.listings[source.name] if run.listings else list_source(source)
@@ -142,7 +144,7 @@ def _read_state(run: Run[Recipe], source: Source, samples: TableRecord) -> Sourc
 class Overrides:
     """A dataset's overrides from labels and from its file, and the samples that they name."""
 
-    recipe: Recipe
+    recipe: IndexSettings
     samples: tuple[TableRecord, ...]  # One table for each source.
     labels: Mapping[str, Override]  # The keys are sample ids.
     lines: Sequence[Line]
@@ -331,13 +333,13 @@ def _write_amended(
     write_row_inputs(storage, target, set_column(digests, CONTENT_DIGEST, versions), metadata)
 
 
-def load_override_labels(recipe: Recipe) -> dict[str, Override]:
+def load_override_labels(recipe: IndexSettings) -> dict[str, Override]:
     """Return the overrides from `nextscale explore` and the Python API, by sample id."""
     rows = read_labels(recipe.storage, recipe.dataset, OVERRIDE).to_pylist()
     return {row["sample_id"]: Override(row["value"], row.get("caption")) for row in rows}
 
 
-def list_drops(recipe: Recipe) -> frozenset[str]:
+def list_drops(recipe: IndexSettings) -> frozenset[str]:
     """Return the keys and ids whose last override is `drop`."""
     overrides = load_override_labels(recipe)
     overrides |= {line.sample: line.override for line in read_overrides(recipe)}
@@ -345,7 +347,7 @@ def list_drops(recipe: Recipe) -> frozenset[str]:
 
 
 def find_dropped(
-    recipe: Recipe, samples: tuple[TableRecord, ...], names: Collection[str]
+    recipe: IndexSettings, samples: tuple[TableRecord, ...], names: Collection[str]
 ) -> dict[str, str]:
     """Map each name that means the image of one sample to the sample's id.
 
@@ -360,7 +362,7 @@ def find_dropped(
     }
 
 
-def _list_followed(recipe: Recipe) -> set[str]:
+def _list_followed(recipe: IndexSettings) -> set[str]:
     """Return the hashes of the dropped names whose images the workspace remembers."""
     record = load_record(recipe.storage, Tables.DROPPED.of(recipe.dataset))
     if record is None:
@@ -370,7 +372,7 @@ def _list_followed(recipe: Recipe) -> set[str]:
 
 
 def save_overrides(
-    recipe: Recipe, samples: Collection[str], keep: bool | None, caption: str | None = None
+    recipe: IndexSettings, samples: Collection[str], keep: bool | None, caption: str | None = None
 ) -> None:
     """Store overrides as labels, which the next run applies. Unknown samples get a warning.
 

@@ -13,7 +13,6 @@ from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.table import is_up_to_date, stored
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.pack.count_mix import write_mix
@@ -21,12 +20,13 @@ from nextscale.pipelines.stages.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.stages.pack.selection import has_documents
 from nextscale.pipelines.stages.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.stages.pack.write_packs import PackTable, code_dim_of
+from nextscale.pipelines.stages.settings import PackSettings
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)
 
 
-def pack(run: Run[Recipe], documents: Documents, tokens: Sequence[TableRecord]) -> None:
+def pack(run: Run[PackSettings], documents: Documents, tokens: Sequence[TableRecord]) -> None:
     """Update the training packs and the validation packs, unless the run ends before this step.
 
     ``tokens`` contains the token table, followed by its noise variants.
@@ -61,7 +61,7 @@ def finish_packs(storage: Storage, training: PackTable, validation: PackTable | 
 
 
 def pack_table(
-    recipe: Recipe, documents: Documents, tokens: TableRecord, *noise_variants: TableRecord
+    recipe: PackSettings, documents: Documents, tokens: TableRecord, *noise_variants: TableRecord
 ) -> PackTable:
     """Describe a dataset's packs, balanced by the recipe's cost model, without writing them."""
     pack = recipe.pack
@@ -95,14 +95,14 @@ def pack_table(
     )
 
 
-def load_selection(recipe: Recipe) -> tuple[TableRecord, ...]:
+def load_selection(recipe: PackSettings) -> tuple[TableRecord, ...]:
     """Return the selection of a recipe's packs, or nothing if it has none or has not run yet."""
     table = Tables.COMPONENT_DECISIONS.of(recipe.tokens_name)
     record = load_record(recipe.storage, table) if recipe.has_selection else None
     return (record,) if record else ()
 
 
-def _trained_shape(recipe: Recipe, tokens: TableRecord) -> ModelShape:
+def _trained_shape(recipe: PackSettings, tokens: TableRecord) -> ModelShape:
     """Return the shape of the model that the recipe's ``train`` section trains on these tokens."""
     settings = train_config(recipe)
     assert settings is not None  # The recipe has been validated.
