@@ -1,17 +1,14 @@
 """A modality is one object: a new one needs only its registration, and nothing tests its name."""
 
 import ast
-import json
 import pkgutil
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
 
-import pyarrow as pa
 import pytest
 
+from nextscale.examples.programs import REGISTRATION
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord
@@ -19,65 +16,23 @@ from nextscale.pipelines.recipes.load import load_recipe, recipe_class
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.schema import recipe_schema
 from nextscale.pipelines.run import check
-from nextscale.pipelines.sources.read import read_bytes
-from nextscale.pipelines.sources.records import Errors
 from nextscale.pipelines.sources.registry import MODALITIES
 from nextscale.pipelines.sources.source import Modality, Source, all_modalities
 from nextscale.pipelines.stages.hold_out.hold_out import held_out_table
-from nextscale.pipelines.texts.modality import Texts
-from nextscale.pipelines.texts.recipe import TextRecipe
 from nextscale.tools.init.init import create_recipe
 from nextscale.tools.reports.explain import explain
 from nextscale.tools.reports.report import write_report
 from nextscale.tools.reports.stats import dataset_stats
 from tests.source_modules import ROOT, modules, parse_module
 
-STARTER = """\
-media: program
-dataset: DATASET
-workspace: workspace/DATASET
-sources:
-  - name: mine
-    kind: KIND
-    path: PATH
-scores: [{name: hashes, operators: [minhash]}]
-duplicates: {}
-decide:
-  rules:
-    - {name: short, keep: "num_chars >= 20"}
-    - {name: copy, keep: "NOT exact_duplicate"}
-"""
-
-
-class Programs(Texts):
-    """Files of source code in folders and tars, which are curated as texts."""
-
-    name = "program"
-    plural = "programs"
-    heading = "Source code"
-    recipe = f"{__name__}:ProgramRecipe"
-    kinds = ("folder", "webdataset")
-    suffixes = frozenset({"py", "c"})
-    starter = Path("starter.yaml")
-
-    def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
-        files = read_bytes(source, rows, errors)
-        return [[file and json.dumps({"text": file.decode()}).encode() for file in files]]
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProgramRecipe(TextRecipe):
-    media: ClassVar[str] = "program"
-
 
 @pytest.mark.integration
 def test_a_new_modality_only_needs_its_registration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], TableRecord]
 ) -> None:
-    """`Programs`, which is defined above, curates .py and .c files as texts."""
-    monkeypatch.setitem(MODALITIES, "program", f"{__name__}:Programs")
+    """The example modality curates .py and .c files as texts."""
+    monkeypatch.setitem(MODALITIES, "program", REGISTRATION.modality)
     monkeypatch.chdir(tmp_path)
-    Path("starter.yaml").write_text(STARTER)
     kept = {"add.py": "def add(a, b):\n    return a + b", "main.c": "int main() { return 0; }"}
     others = {"twin.py": kept["add.py"], "stub.py": "pass", "logo.png": "not read"}
     Path("code").mkdir()
