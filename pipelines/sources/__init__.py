@@ -2,7 +2,7 @@
 
     list    `listing`   selects the files, and divides large tables into pieces
     read    `samples`   lets a module of `formats` split each file into records,
-    map                 and a class of `modalities` map each record to samples
+    map                 and the source's `Modality` map each record to samples
     join    `join`      adds the rows of other tables
 
 `stages.index_sources` calls the steps in this order. `index` runs the middle two as a phase, for

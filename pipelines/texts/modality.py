@@ -40,7 +40,7 @@ from nextscale.pipelines.texts.messages import (
 
 
 class Chats(JsonRows):
-    """A modality whose rows may be chats (see `formats.messages`). Operators check the roles."""
+    """A modality whose rows may be chats (see `messages`). Operators check the roles."""
 
     settings = ("input_column",)
     # The fields of `Source` that name a column with a whole sample. Error messages suggest them.
