@@ -2,7 +2,6 @@
 
 import itertools
 from collections import Counter
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -23,7 +22,7 @@ from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.mixtures.dag import mix
 from nextscale.pipelines.mixtures.recipe import Mixture
-from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.built_in import built_in_recipes, recipe_path
 from nextscale.pipelines.stages.pack.spec import PackComponent
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -368,7 +367,7 @@ def test_the_recipes_have_the_shares_of_table_2(stage):
         assert mixture.num_tokens == pytest.approx(1e6 * sum(tokens.values()), rel=0.01)
 
     # Every built-in mixture has a row in `TABLE_2`.
-    assert len(list(Path(recipe_path("demo")).parent.glob("mixture_*.yaml"))) == len(TABLE_2)
+    assert sum(name.startswith("mixture_") for name in built_in_recipes()) == len(TABLE_2)
 
 
 def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoch(
