@@ -95,10 +95,10 @@ class LocalDataset:
     def repartition(self, target_num_rows_per_block):
         return self
 
-    def map_batches(self, function, fn_constructor_args=None, num_gpus=0, **_):
+    def map_batches(self, function, fn_args=(), fn_constructor_args=None, num_gpus=0, **_):
         name = function.__name__
         with simulate_gpu() if num_gpus else nullcontext() as transfers:
             if fn_constructor_args:
                 function = function(*pickle.loads(pickle.dumps(fn_constructor_args)))
-            rows = function(self.rows)
+            rows = function(self.rows, *fn_args)
         return LocalDataset(rows, (*self.calls, (name, transfers and transfers.num_waits)))
