@@ -8,11 +8,10 @@ import jsonschema
 import pytest
 import yaml
 
-from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.built_in import built_in_recipes, recipe_path
 from nextscale.pipelines.recipes.schema import recipe_schema
 
-FOLDER = recipe_path("demo").parent
-RECIPES = sorted(FOLDER.rglob("*.yaml"))
+RECIPES = list(built_in_recipes().values())
 
 
 @pytest.fixture(scope="module")
