@@ -2,21 +2,9 @@
 
 import pytest
 import torch
-from diffusers import AutoencoderKL
 
 from nextscale.tokenize_offline.latent.bf16_encoder import Bf16Encoder, is_supported
-
-
-def create_autoencoder(**settings):
-    """Return a small autoencoder whose biases and norms are large enough to matter."""
-    torch.manual_seed(0)
-    blocks = {"down_block_types": ["DownEncoderBlock2D"] * 3, "block_out_channels": (8, 16, 16)}
-    blocks |= {"up_block_types": ["UpDecoderBlock2D"] * 3, "norm_num_groups": 4}
-    autoencoder = AutoencoderKL(**blocks | settings).eval().requires_grad_(False)
-    for parameter in autoencoder.parameters():
-        if parameter.dim() == 1:
-            parameter.add_(0.5 * torch.randn_like(parameter))
-    return autoencoder
+from tests.tokenize_offline.tiny_latent import create_autoencoder
 
 
 @pytest.mark.parametrize(
@@ -27,7 +15,7 @@ def create_autoencoder(**settings):
 def test_the_latents_are_as_exact_as_those_of_autocast(settings):
     autoencoder = create_autoencoder(**settings)
     pixels = torch.rand(3, 3, 16, 24) * 2 - 1
-    pixels[2] = -1  # Batches are padded with black images, whose channels have no variance.
+    pixels[2] = -1  # The channels of a black image have almost no variance.
 
     latents = Bf16Encoder(autoencoder)(pixels)
 
