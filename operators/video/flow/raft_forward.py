@@ -1,7 +1,7 @@
 """The forward pass of torchvision's RAFT, for inference on large batches.
 
 torchvision's own pass waits for the GPU in each iteration, because it creates its grids on the
-host. It also upsamples the flow of every iteration, and cannot keep a channels-last layout.
+host. It also upsamples the flow of every iteration.
 """
 
 from typing import Any
@@ -21,8 +21,8 @@ def estimate_flow(network: Any, frames: Tensor, num_updates: int) -> Tensor:
     The layers run in the dtype of their weights. Coordinates always have fp32.
     """
     dtype = next(network.parameters()).dtype
-    # All first frames come before all second ones. The memory stays channels-last.
-    images = frames.transpose(0, 1).flatten(0, 1).permute(0, 3, 1, 2)
+    # All first frames come before all second ones.
+    images = frames.permute(1, 0, 4, 2, 3).contiguous().flatten(0, 1)
     images = (images.float() / 127.5 - 1.0).to(dtype)
     first, second = network.feature_encoder(images).chunk(2)
     correlation = _Correlation(first, second, network.corr_block)
@@ -34,11 +34,11 @@ def estimate_flow(network: Any, frames: Tensor, num_updates: int) -> Tensor:
 
     flow = torch.zeros_like(hidden[:, :2], dtype=torch.float32)
     for _ in range(num_updates):
-        features = correlation.look_up(flow).to(dtype)
+        features = correlation.look_up(flow).to(dtype).contiguous()
         hidden, change = network.update_block(hidden, context, features, flow.to(dtype))
         flow = flow + change
 
-    mask = network.mask_predictor and network.mask_predictor(hidden).float().contiguous()
+    mask = network.mask_predictor and network.mask_predictor(hidden).float()
     upsampled: Tensor = upsample_flow(flow, mask)
     return upsampled.permute(0, 2, 3, 1).contiguous()
 
