@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import cycle, pairwise
+from itertools import count, cycle, pairwise
 from pathlib import Path
 from unittest.mock import patch
 
@@ -185,8 +185,10 @@ def measure_sampler(setup: Setup) -> None:
     model, weights = create_decoder(config, vocabulary, setup.tokenizer.load_codebook(), None)
     with patch.object(Decoder, "_initialise", _draw_on_device):
         model.materialize(weights, DEVICE, PLAIN_DTYPE)
-    prompts = [[Text(np.arange(CAPTION_TOKENS))]]
-    ours_s = setup.median_s(lambda: sample_images(model.eval(), prompts, schedule, Sampling()))
+    # Each call has a new prompt length, so that no library can reuse kernels for these lengths.
+    prompts = ([[Text(np.arange(length))]] for length in count(CAPTION_TOKENS))
+    model.eval()
+    ours_s = setup.median_s(lambda: sample_images(model, next(prompts), schedule, Sampling()))
 
     # Guidance doubles the positions.
     flops = 2 * schedule.num_codes * shape.num_layers * model.cost_shape.layer_flops_per_token

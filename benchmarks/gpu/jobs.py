@@ -45,12 +45,12 @@ class Sample(NamedTuple):
 def measure_images(setup: Setup) -> None:
     """Score web images, and take a part of them to packs of level 256."""
     folder = setup.folder / "images"
-    num_images = setup.choose(32_000, tiny=8)
+    num_images = setup.choose(30_000, tiny=8)
     write_tars(folder / "data", num_images, short_sides=(384, 512))
     recipe = _read_recipe(setup, "images", folder)
     recipe["documents"]["level"] = setup.choose(256, tiny=64)
     recipe["decide"]["rules"].append({"name": "half", "top": 0.5, "by": "clarity"})
-    runs = _pack(setup, recipe, folder)
+    runs = _pack(recipe, folder, "images", setup.overrides)
 
     scores = runs["scores/photos/heuristics"]  # The models' scores are computed in the same pass.
     print_rates(
@@ -59,25 +59,28 @@ def measure_images(setup: Setup) -> None:
         _embed_plainly(sorted((folder / "data").iterdir())),
     )
     _train(folder)
+    if DEVICE.type == "cuda":
+        shared_gpu = ("tokenize.pool.num_gpus=0.5", "tokenize.operator.seed=1")  # It encodes again.
+        _pack(recipe, folder, "images, two workers per GPU", (*setup.overrides, *shared_gpu))
 
 
 def measure_large_images(setup: Setup) -> None:
     """Take images to packs at the recipe's own level of 1024."""
     folder = setup.folder / "large_images"
-    write_tars(folder / "data", setup.choose(1000, tiny=4), short_sides=(1100, 1400))
+    write_tars(folder / "data", setup.choose(800, tiny=4), short_sides=(1100, 1400))
     recipe = _read_recipe(setup, "images", folder)
     recipe["documents"]["level"] = setup.choose(1024, tiny=64)
-    _pack(setup, recipe, folder)
+    _pack(recipe, folder, "large images", setup.overrides)
 
 
 def measure_clips(setup: Setup) -> None:
     folder = setup.folder / "clips"
-    write_clips(folder / "data", setup.choose(128, tiny=1))
+    write_clips(folder / "data", setup.choose(64, tiny=1))
     recipe = _read_recipe(setup, "videos", folder)
     recipe["sources"] = [{"name": "clips", "kind": "folder", "path": str(folder / "data")}]
     del recipe["clips"]["given"]
     recipe["documents"]["level"] = setup.choose(512, tiny=64)
-    _pack(setup, recipe, folder)
+    _pack(recipe, folder, "clips", setup.overrides)
     _train(folder)
 
 
@@ -96,25 +99,28 @@ def _read_recipe(setup: Setup, name: str, folder: Path) -> dict[str, Any]:
     return recipe
 
 
-def _pack(setup: Setup, recipe: dict[str, Any], folder: Path) -> dict[str, dict[str, Any]]:
-    """Run a recipe, print its phases with networks, and return the view `runs` by table."""
+def _pack(
+    recipe: dict[str, Any], folder: Path, name: str, overrides: Sequence[str]
+) -> dict[str, dict[str, Any]]:
+    """Run a recipe, print its phases with networks, and return its rows of `runs` by table."""
     captions = recipe.get("captions") or recipe["transitions"]
     with _serve_captions() as url, _watch_gpu() as samples:
         captions["operator"] |= {"base_url": url, "min_match": 0}
-        del captions["rules"]
+        captions.pop("rules", None)
         (folder / "recipe.yaml").write_text(yaml.safe_dump(recipe), encoding="utf-8")
-        started_s = time.monotonic()
-        _run_command(folder, "pack", *setup.overrides, "--yes")
-        duration_s = time.monotonic() - started_s
+        started_s = time.time()
+        _run_command(folder, "pack", *overrides, "--yes")
+        duration_s = time.time() - started_s
 
-    output = _run_command(folder, "sql", "FROM runs ORDER BY started", "--format", "json")
+    query = f"FROM runs WHERE started_unix_s > {started_s} ORDER BY started"
+    output = _run_command(folder, "sql", query, "--format", "json")
     runs = {run["table"]: run for run in map(json.loads, output.splitlines())}
-    print_row(f"{folder.name}: from files to packs, s", f"{duration_s:.0f}")
+    print_row(f"{name}: the whole run, s", f"{duration_s:.0f}")
     for table, run in runs.items():
         if table.startswith(TABLES_WITH_NETWORKS) and run["units"]:
             rate = run["rows_computed"] / _count_working_s(run)
             note = _describe_phase(run, samples)
-            print_row(f"{folder.name}: `{table}`, rows/s", f"{rate:,.1f}", note=note)
+            print_row(f"{name}: `{table}`, rows/s", f"{rate:,.1f}", note=note)
     return runs
 
 
@@ -125,7 +131,9 @@ def _count_working_s(run: dict[str, Any]) -> float:
 
 def _describe_phase(run: dict[str, Any], samples: Sequence[Sample]) -> str:
     """Describe a phase's size, and how busy the GPU was between its first and last kernel."""
+    cpu_ms = 1000 * run["cpu_s"] / run["rows_computed"]
     text = f"{run['rows_computed']:,} rows in {run['duration_s']:.0f} s with the start"
+    text += f", {cpu_ms:,.1f} CPU ms each"
     start_s = run["started_unix_s"]
     during = [sample for sample in samples if 0 <= sample.unix_s - start_s <= run["duration_s"]]
     active = [index for index, sample in enumerate(during) if sample.busy > 0.2]

@@ -47,7 +47,7 @@ PHOTOGRAPHS = {
     (8, 29): 1,
     (9, 26): 1,
 }
-_TAR_ROWS = 1000
+_TAR_ROWS = 250
 
 
 def draw_grids(count: int) -> list[tuple[int, int]]:

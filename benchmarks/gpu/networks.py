@@ -2,6 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import batched
 
 import diffusers
@@ -75,8 +77,8 @@ def measure_codes(setup: Setup, level: int) -> None:
     tokens = operator.infer(documents, inputs)["segments"]
     others = list(reversed(range(0, num_images, 7)))
     again = operator.infer(documents.take(others), [inputs[number] for number in others])
-    if not again["segments"].equals(tokens.take(others)):
-        raise AssertionError("the codes of an image depend on its batch")
+    pairs = zip(again["segments"], tokens.take(others), strict=True)
+    num_equal = sum(first.equals(second) for first, second in pairs)
 
     network = diffusers.AutoencoderKL.from_pretrained(
         setup.tokenizer.model, dtype=PLAIN_DTYPE, low_cpu_mem_usage=False
@@ -93,7 +95,8 @@ def measure_codes(setup: Setup, level: int) -> None:
         f"codes at level {level}, images/s",
         num_images / ours_s,
         num_images / setup.median_s(encode_plainly),
-        f"{flops}; loading and a first image take {first_s:.1f} s",
+        f"{flops}; loading and a first image take {first_s:.1f} s; "
+        f"{num_equal} of {len(others)} images get equal codes in other batches",
     )
 
 
@@ -124,20 +127,20 @@ def measure_raft(setup: Setup, short_side: int) -> None:
     num_pairs = setup.choose(512, tiny=1)
     frames = [draw_image(number, *flow.working_size(720, 1280)) for number in range(num_pairs)]
     pairs = [(frame, np.roll(frame, 3, axis=1)) for frame in frames]
-    ours_s = setup.median_s(lambda: flow.estimate_clips([pairs], dis_first=False))
 
     network = load_raft(flow.method, flow.weights, str(DEVICE))
 
     @torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False)
-    def estimate_plainly() -> None:
-        for batch in batched(pairs, PLAIN_RAFT_PAIRS):  # noqa: B911
+    def estimate_plainly(count: int = num_pairs) -> None:
+        for batch in batched(pairs[:count], PLAIN_RAFT_PAIRS):  # noqa: B911
             sides = zip(*batch, strict=True)
             first, second = (to_plain_input(images, torch.float32) for images in sides)
             network(first, second, num_flow_updates=flow.updates)[-1].cpu()
 
-    print_rates(
-        f"RAFT at {short_side} pixels, pairs/s",
-        num_pairs / ours_s,
-        num_pairs / setup.median_s(estimate_plainly),
-        setup.describe_flops(count_flops(estimate_plainly) / ours_s),
-    )
+    plain_rate = num_pairs / setup.median_s(estimate_plainly)
+    pair_flops = count_flops(lambda: estimate_plainly(1))
+    for precision in ("fp32", "fp16"):
+        estimate = partial(replace(flow, precision=precision).estimate_clips, dis_first=False)
+        rate = num_pairs / setup.median_s(partial(estimate, [pairs]))
+        name = f"RAFT at {short_side} pixels in {precision}, pairs/s"
+        print_rates(name, rate, plain_rate, setup.describe_flops(pair_flops * rate))

@@ -5,11 +5,11 @@ from pkgutil import resolve_name
 
 PARTS = {
     "networks": "networks:measure_networks",
+    "trainer": "decoder:measure_trainer",
+    "sampler": "decoder:measure_sampler",
     "images": "jobs:measure_images",
     "large_images": "jobs:measure_large_images",
     "clips": "jobs:measure_clips",
-    "trainer": "decoder:measure_trainer",
-    "sampler": "decoder:measure_sampler",
 }
 
 
