@@ -113,7 +113,7 @@ FRAME_TYPE = pa.struct(
 )
 
 ALL_IMAGES = pa.field("all_images", pa.list_(FRAME_TYPE))
-"""The decoded images that the document of a clip, pair or page may contain. Not stored."""
+"""The decoded images that the document of a clip, edit or page may contain. Not stored."""
 
 PREVIOUS = "previous"
 """The column with the outdated version of a row, or null, in phases that ask for it. Not stored."""

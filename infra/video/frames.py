@@ -13,7 +13,7 @@ from nextscale.infra.schema import ERROR_TYPE, FRAME_TYPE, IMAGE_TYPE
 class Frame:
     """A decoded frame [h, w, 3] uint8, and optionally a partner frame shortly after it."""
 
-    timestamp_s: float | None  # The time in the video. It is None for images of pairs and pages.
+    timestamp_s: float | None  # The time in the video. It is None for images of edits and pages.
     rgb: Pixels | None  # It is None if there is an error.
     partner_s: float | None = None  # The partner's time in the video.
     partner: Pixels | None = None  # The partner serves to measure motion, and may be smaller.

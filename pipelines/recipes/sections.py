@@ -36,7 +36,7 @@ class ScoreGroup:
     # SQL condition over the scores of earlier groups. Only the samples that pass it are scored.
     # `rules` means the first rules of `decide`, as far as they need only these scores.
     gate: str | None = None
-    # Whether image operators score all images of a clip or pair. By default, only detectors (such
+    # Whether image operators score all images of a clip or edit. By default, only detectors (such
     # as NSFW classifiers) do.
     all_images: bool | None = None
     # For clips, the number of evenly spaced frames that this group decodes, instead of

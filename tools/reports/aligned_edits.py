@@ -25,7 +25,7 @@ NUM_EXAMPLES = 6
 
 
 class AlignmentSection(NamedTuple):
-    """How many of the pairs that the decisions keep have moved, with examples."""
+    """How many of the edits that the decisions keep have moved, with examples."""
 
     num_moved: int
     num_selected: int

@@ -267,7 +267,7 @@ def read_rows(
         source: The source, whose modality extracts the content.
         storage: The source's storage.
         wanted: The rows as (output index, uri, row number).
-        data: Receives each row's content at its output index. For an editing pair, the content is
+        data: Receives each row's content at its output index. For an edit, the content is
             a dict with its image cells.
         errors: Receives the error of each unreadable row at its output index.
     """
