@@ -18,7 +18,7 @@ PROCESSES = 3
 TEST_OPTIONS ?= -n $(PROCESSES) --dist loadgroup --no-loadscope-reorder --durations 20
 PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines tools lab
 
-.PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench quality peers clean
+.PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench bench-gpu quality peers clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -111,7 +111,6 @@ test-nightly: setup $(COMPONENTS:%=.venv/%/.ready)  ## long tests, and heavy com
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
-	-$(BIN)/python -m benchmarks.gpu_stages real
 	$(BIN)/python -m pytest -q -p tests.gpu_table tests/test_gpu.py
 
 demo: .venv/.curate  ## the paper's pipeline on real photographs, clips and texts, from files to a trained model
@@ -148,6 +147,9 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -m benchmarks.large_index
 	$(BIN)/python -m benchmarks.training_work
 	rm -rf workspace/breadth && $(BIN)/python -m benchmarks.breadth workspace/breadth --scale 0.1
+
+bench-gpu: setup  ## time the networks, the paper's jobs, the trainer and the sampler on your GPU (10 minutes)
+	$(BIN)/python -m benchmarks.gpu $(PARTS)
 
 quality: setup  ## compare the starters' decisions with labels: make quality CHECKOUTS=FOLDER
 	$(BIN)/python -m benchmarks.quality $(or $(CHECKOUTS),workspace/checkouts) workspace/quality $(OPTIONS)

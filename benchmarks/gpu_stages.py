@@ -4,7 +4,6 @@
     python -m benchmarks.gpu_stages model      # the same with an ImageModel, and default settings
     python -m benchmarks.gpu_stages nodes      # slow preparation, 12 CPUs on two nodes
     python -m benchmarks.gpu_stages index      # 64 tars on S3 with 50 ms of latency
-    python -m benchmarks.gpu_stages real       # SigLIP 2 and codes on this machine's GPUs
 
 A number after the name sets the number of images or tars.
 
@@ -34,16 +33,13 @@ from nextscale.infra.cluster import session
 from nextscale.infra.image.pixels import decode, images_of, resize_crop
 from nextscale.infra.networks import devices
 from nextscale.operators.models.image_model import ImageModel
-from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import run
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
-from nextscale.tools.commands.cli import show_messages
 from tests.pipelines.scoring import score_source
 
 
@@ -178,18 +174,6 @@ def measure_nodes(folder: Path, num_images: int = 3072) -> None:
                 node.terminate()
 
 
-def measure_real(folder: Path, num_images: int = 8192) -> None:
-    """The last line of each phase states how busy the GPUs were."""
-    del os.environ["RAY_OVERRIDE_RESOURCES"]
-    write_images(folder / "images", num_images, (2000, 1500))
-    source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
-    tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "tokenize": {}}
-    tree["tokenizer"] = "nextscale"
-    tree |= {"encoder": {"model": SIGLIP2, "batch_rows": 64}, "documents": {"text": ["{key}"]}}
-    show_messages()
-    run(build_recipe(tree))
-
-
 def measure_indexing(_: Path, num_tars: int = 64) -> None:
     import s3fs
     from moto.moto_server import werkzeug_app as moto
@@ -238,7 +222,6 @@ if __name__ == "__main__":
         "model": measure_model,
         "nodes": measure_nodes,
         "index": measure_indexing,
-        "real": measure_real,
     }
     with tempfile.TemporaryDirectory() as temporary:
         cases[sys.argv[1]](Path(temporary), *map(int, sys.argv[2:]))

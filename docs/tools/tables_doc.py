@@ -48,7 +48,7 @@ from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.columns import score_schema
-from nextscale.pipelines.engine.phase_spec import is_transient
+from nextscale.operators.media_columns import is_transient
 from nextscale.pipelines.stages.split_into_clips.shots import CUTS
 
 TEXT = Path(__file__).with_name("tables.md").read_text(encoding="utf-8")

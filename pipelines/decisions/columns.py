@@ -19,9 +19,9 @@ from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.decisions.values import columns_of
-from nextscale.pipelines.engine.phase_spec import is_transient
 from nextscale.pipelines.sources.parts import DatasetPart
 
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "table_row", "caption", "metadata")

@@ -20,16 +20,6 @@ from nextscale.infra.user_errors import require_packages
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry, UnreadVideos
 
-_PAIR_COLUMNS = ("input_bytes", "input_image", "mask_bytes")
-MULTI_IMAGE_COLUMNS = ("frames", "page_images", "all_images")
-# Columns that are never stored. A new modality must add its media columns here.
-TRANSIENT = ("bytes", "image", "thumbnail", "file", *MULTI_IMAGE_COLUMNS, *_PAIR_COLUMNS)
-
-
-def is_transient(column: str) -> bool:
-    """Return whether a column exists only within a phase: files, pixels, features of encoders."""
-    return column in TRANSIENT or column.startswith("features:")
-
 
 class InputPart(NamedTuple):
     """What the rows of a part are computed from."""

@@ -12,8 +12,8 @@ from functools import partial
 
 from nextscale.infra.networks.memory import local_memory_bytes
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.media_columns import MULTI_IMAGE_COLUMNS
 from nextscale.operators.operator import Operator, needs_device
-from nextscale.pipelines.engine.phase_spec import MULTI_IMAGE_COLUMNS
 from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
     count_workers,

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.schema import ANSWERS_COLUMN, IDENTIFYING, OPTIONAL_INPUTS
+from nextscale.operators.media_columns import TRANSIENT
 from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import (
     Operator,
@@ -27,7 +28,6 @@ from nextscale.operators.operator import (
     preprocess,
 )
 from nextscale.pipelines.engine.operator_times import measure
-from nextscale.pipelines.engine.phase_spec import TRANSIENT
 from nextscale.pipelines.engine.zero_copy import from_column, to_column
 
 

@@ -25,6 +25,7 @@ from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, USES, take_used
+from nextscale.operators.media_columns import count_images
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.one_pass import FollowerWorker
 from nextscale.pipelines.engine.operator_times import MEASURED
@@ -124,7 +125,7 @@ class UnitWorker:
         def run(batch: pa.Table) -> pa.Table:
             batch, follower_batches = self._run_first_stage(unit, batch)
             batch = self.stages.run((*self.stages.device, *self.stages.after), batch)
-            USED["images"] += _count_images(batch)
+            USED["images"] += count_images(batch)
             for index, rows in follower_batches.items():
                 follower = self.followers[index]
                 rows = follower.stages.run(follower.stages.operators, rows)
@@ -139,7 +140,7 @@ class UnitWorker:
 
         def run(batch: pa.Table) -> pa.Table:
             batch, follower_batches = self._run_first_stage(unit, batch)
-            USED["images"] += _count_images(batch)
+            USED["images"] += count_images(batch)
             for index, rows in follower_batches.items():
                 follower = self.followers[index]
                 rows = follower.stages.run(follower.stages.before, rows)
@@ -352,19 +353,6 @@ class UnitWorker:
         if self.job.phase.key == "doc_id" and "num_tokens" in batch.column_names:
             USED["tokens"] += pc.sum(batch["num_tokens"]).as_py() or 0
         return batch.select(schema.names).cast(schema)
-
-
-def _count_images(batch: pa.Table) -> int:
-    """Return the number of images that the operators of a batch have read or written."""
-    if "image" in batch.column_names:
-        return len(batch) - batch["image"].null_count
-    for name in ("frames", "page_images"):
-        if name in batch.column_names:
-            return pc.sum(pc.list_value_length(batch[name])).as_py() or 0
-    if "segments" in batch.column_names:
-        kinds = pc.struct_field(pc.list_flatten(batch["segments"]), "kind")
-        return pc.sum(pc.equal(kinds, "image")).as_py() or 0
-    return 0
 
 
 def _cpu_time() -> float:

@@ -32,12 +32,13 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.migrations.upgrade import upgrade_workspace
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.columns import append_results, compute_rows
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.operator import Operator, prepare_operators
 from nextscale.operators.trial import TRIAL_ROWS
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
 from nextscale.pipelines.checks.endpoints import find_client, try_client, try_other_nodes
-from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
+from nextscale.pipelines.engine.phase_spec import check_reads, check_weights
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.ray_stages import RayStage, map_stages
 from nextscale.pipelines.engine.stages import Stages, split_stages

@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+from benchmarks.gpu.media import draw_grids
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.networks import latent_codebook
 from nextscale.infra.networks.calibration import read_calibration
@@ -40,42 +41,7 @@ from tests.device_work import LAUNCH_S, count_work
 from tests.simulated_gpu import simulate_gpu
 from tests.tokenize_offline.tiny_latent import TinyLatent
 
-# How many of 1,000 photographs, one of each class of ImageNet, have each grid at level 256.
-PHOTOGRAPHS = {
-    (14, 18): 325,
-    (13, 19): 236,
-    (18, 14): 92,
-    (19, 13): 77,
-    (16, 16): 52,
-    (13, 18): 49,
-    (18, 13): 31,
-    (14, 17): 29,
-    (12, 20): 17,
-    (16, 15): 17,
-    (15, 16): 10,
-    (17, 15): 9,
-    (20, 12): 9,
-    (15, 17): 9,
-    (17, 14): 8,
-    (12, 21): 6,
-    (21, 12): 4,
-    (11, 22): 3,
-    (10, 24): 3,
-    (11, 21): 3,
-    (24, 10): 2,
-    (10, 25): 2,
-    (23, 11): 2,
-    (21, 11): 2,
-    (11, 23): 1,
-    (8, 29): 1,
-    (9, 26): 1,
-}
 SQUARE = PAPER.nearest(1, 1, 256)
-
-
-def draw_grids(count):
-    shares = np.array([*PHOTOGRAPHS.values()]) / 1000
-    return [*map(tuple, np.random.default_rng(0).choice([*PHOTOGRAPHS], count, p=shares))]
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from nextscale.operators.embeddings.missing_features import MissingFeatures
 from nextscale.operators.encoders import encoders_of
 from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.asking.asking_phase import AskingPhase
@@ -29,7 +30,7 @@ from nextscale.pipelines.decisions.columns import (
 )
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import Input, is_transient
+from nextscale.pipelines.engine.phase_spec import Input
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.score_schemas import score_schemas
 from nextscale.pipelines.sources.parts import dataset_parts

@@ -21,9 +21,9 @@ from nextscale.operators.image.frame_scores import FrameEncoder, FrameScores
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.engine.phase_spec import is_transient
 
 LOST = {"stage": "probe", "type": "corrupt", "message": "half of it is missing"}
 

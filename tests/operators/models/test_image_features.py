@@ -18,8 +18,8 @@ from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.models.image_features import ImageFeatures, features_of
-from nextscale.pipelines.engine.phase_spec import is_transient
 from tests.operators.models.tiny_siglip import save_siglip
 
 

@@ -11,10 +11,11 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, RowFilter, TableRecord
 from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import InputPart, check_columns, is_transient
+from nextscale.pipelines.engine.phase_spec import InputPart, check_columns
 from nextscale.pipelines.engine.pool import Pool
 
 

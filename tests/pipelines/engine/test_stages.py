@@ -28,6 +28,7 @@ from nextscale.operators.image.image_type import ImageType
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
+from nextscale.operators.media_columns import TRANSIENT
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import FunctionOperator, Operator
 from nextscale.operators.video.clip_probe import ClipProbe
@@ -40,7 +41,6 @@ from nextscale.operators.web.web_images import WebImages
 from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions, slowest_step
 from nextscale.pipelines.engine.on_ray import _units_per_batch
-from nextscale.pipelines.engine.phase_spec import TRANSIENT
 from nextscale.pipelines.engine.pool import Pool, RunCosts
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.stages import split_stages
