@@ -39,6 +39,7 @@ from nextscale.infra.tables.decision_schemas import (
     OUTCOMES,
 )
 from nextscale.infra.tables.model_schemas import COMPARISONS, EVALUATIONS, TRAININGS
+from nextscale.operators.media_columns import is_transient
 from nextscale.operators.operator import NamedOperator
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.operators.video.shots import Shots
@@ -48,7 +49,6 @@ from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.columns import score_schema
-from nextscale.operators.media_columns import is_transient
 from nextscale.pipelines.stages.split_into_clips.shots import CUTS
 
 TEXT = Path(__file__).with_name("tables.md").read_text(encoding="utf-8")
