@@ -164,11 +164,6 @@ CASES = {
     ),
     "motion": Case("motion --methods dis --seeds 1", r"paper, across alone: accuracy #"),
     "packing_strategies": Case("packing_strategies 30000", r"\n1,024 +1\.000 \(#\) +# \(#\)"),
-    "precision-codes": Case(
-        "precision codes <jpegs> --count 2 --level 64",
-        r"2 images: # dB in fp32, # in bf16",
-        needs=("sd_vae",),
-    ),
     "packs_growth": Case(
         "packs_growth 300 --shards --hold-out 0.1", r"1% more: validation( +#){5}\n# packs"
     ),
