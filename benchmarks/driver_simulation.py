@@ -36,7 +36,7 @@ from nextscale.infra.cluster import session
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.aesthetics import Aesthetics
-from nextscale.pipelines.engine import execution, on_ray, part_tasks, workers
+from nextscale.pipelines.engine import execution, on_ray, part_tasks, phase_spec, workers
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -136,7 +136,7 @@ def skip_ray() -> None:
     on_ray.run_on_ray = lambda jobs, *values: on_ray._summaries(jobs[0], jobs[0], *values[:-1])
     SideTasks.submit = lambda tasks, *values: run_now(tasks.job, *values)
     execution.uses_ray = lambda: True
-    execution.size_pool = lambda _, pool, *__, **___: SizedPool(pool, WORKERS)
+    phase_spec.size_pool = lambda _, pool, *__, **___: SizedPool(pool, WORKERS)
 
 
 def run_now(job: Any, work: Any, *values: Any) -> "Future[Any]":

@@ -14,6 +14,11 @@ def is_transient(column: str) -> bool:
     return column in TRANSIENT or column.startswith("features:")
 
 
+def has_many_images(column: str) -> bool:
+    """Return whether each row of a column has a list of images, as pixels or as files."""
+    return column in (*MULTI_IMAGE_COLUMNS, "candidates")
+
+
 def count_images(batch: pa.Table) -> int:
     """Return the number of images that the operators of a batch have read or written."""
     if "image" in batch.column_names:

@@ -72,6 +72,11 @@ class Operator:
         return ("image", "error")
 
     @default
+    def optional_reads(self) -> tuple[str, ...]:
+        """The columns that a built-in operator uses if they exist, such as fetched answers."""
+        return () if self.wrapped is None else self.wrapped.optional_reads
+
+    @default
     def writes(self) -> pa.Schema:
         """The new columns."""
         return pa.schema([])
@@ -135,6 +140,11 @@ class Operator:
     @default
     def memory_gb(self) -> float:
         """The memory that the weights take in a CPU worker, which limits the number of workers."""
+        return 0.0
+
+    @default
+    def working_memory_gb(self) -> float:
+        """The further memory that the largest rows need while the operator runs on them."""
         return 0.0
 
     @default

@@ -28,6 +28,9 @@ class Trait(Flag):
     COPIES_TEXTS = auto()  # It has the texts of samples, which may outlive their rows in `samples`.
     # Takedowns only search it by sample id, for which Parquet's statistics skip most of its files.
     SEARCHED_BY_SAMPLE = auto()
+    DECIDES = auto()  # Its rows keep or reject the samples of a whole dataset.
+    CHANGES_IN_PLACE = auto()  # Runs extend and purge it, so only its last record is reliable.
+    WATCHES_NULLS = auto()  # An operator's nulls count as failures if it usually gives values.
 
 
 _LISTING = Trait.LISTS_SAMPLES | Trait.HAS_SOURCE_COLUMN
@@ -69,11 +72,16 @@ class Tables(StrEnum):
     )
     LABELS = "labels", "", "dataset"
     # Each score group has a table <source>/<group>.
-    SCORES = "scores", "score", "source", Trait.KEEPS_FORMER_ROWS | Trait.GUARDED
+    SCORES = (
+        "scores",
+        "score",
+        "source",
+        Trait.KEEPS_FORMER_ROWS | Trait.GUARDED | Trait.WATCHES_NULLS,
+    )
     # Each method has a table <dataset>/<method>.
     DUPLICATES = "duplicates", "deduplicate", "dataset"
     DROPPED = "dropped", "filter_and_resample", "dataset"
-    DECISIONS = "decisions", "filter_and_resample", "dataset", Trait.CHANGES_COUNT
+    DECISIONS = "decisions", "filter_and_resample", "dataset", Trait.DECIDES | Trait.CHANGES_COUNT
     FRAMES = (
         "frames",
         "select_frames",
@@ -90,7 +98,7 @@ class Tables(StrEnum):
         "caption_decisions",
         "recaption",
         "dataset",
-        Trait.CHANGES_COUNT | Trait.TAGGED_BY_NAME,
+        Trait.DECIDES | Trait.CHANGES_COUNT | Trait.TAGGED_BY_NAME,
     )
     # The name is <dataset>-<level> or <mixture>-<component>.
     COMPONENT_DECISIONS = (
@@ -115,7 +123,12 @@ class Tables(StrEnum):
     # Further noise variants have the suffix -r<number>.
     TOKENS = "tokens", "extract_codes", "level", _DOCUMENTS | Trait.COPIES_TEXTS
     # The name is <dataset>-<level> or <mixture>.
-    PACKS = "packs", "pack", "pack_set", Trait.LISTS_DOCUMENTS | Trait.SLICED | Trait.COPIES_TEXTS
+    PACKS = (
+        "packs",
+        "pack",
+        "pack_set",
+        Trait.LISTS_DOCUMENTS | Trait.SLICED | Trait.COPIES_TEXTS | Trait.CHANGES_IN_PLACE,
+    )
     OUTCOMES = "outcomes", "", "dataset", Trait.TAGGED_BY_NAME
     EVALUATIONS = "evaluations", "", "model"
     TRAININGS = "trainings", "", "experiment"
@@ -170,6 +183,11 @@ class TableName(NamedTuple):
 def parse_table(table: str) -> TableName:
     """Split the name of a table, such as ``scores/photos/heuristics``, or the path of its file."""
     return TableName(*table.split("/")[:3])
+
+
+def has_trait(table: str, trait: Trait) -> bool:
+    """Return whether a table is of a kind that has a trait."""
+    return parse_table(table).kind in Tables.having(trait)
 
 
 STAGES = {

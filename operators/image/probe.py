@@ -73,6 +73,10 @@ class Probe(Operator):
         )
 
     @property
+    def working_memory_gb(self) -> float:
+        return 0.5 if self.full_size else 0.0  # A photograph of 100 megapixels needs this much.
+
+    @property
     def _metadata(self) -> pa.Schema:
         return _METADATA.append(EDGE_SHARPNESS) if self.full_size else _METADATA
 

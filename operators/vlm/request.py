@@ -16,7 +16,7 @@ from nextscale.infra.failures import NEARLY_ALL
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, without_revision
 from nextscale.infra.recipe_paths import PathOrName, as_written
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import ANSWERS_COLUMN, IDENTIFYING, digest
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
@@ -199,6 +199,10 @@ class RequestParameters(Endpoint, Operator):
     def model_of(self, answered_by: str | None) -> str:
         """Return the model to record for an answer: the one that its server names, or `model`."""
         return answered_by or as_written(self.model)
+
+    @property
+    def optional_reads(self) -> tuple[str, ...]:
+        return (ANSWERS_COLUMN, *IDENTIFYING)
 
     @property
     def asks_model(self) -> bool:

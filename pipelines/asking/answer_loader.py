@@ -21,10 +21,18 @@ LoadAnswered = Callable[[Storage, pa.Table], pa.Table | None]
 class AnswerLoader(Loader):
     """Adds the answers that servers have given before the phase, and opens the stored ones."""
 
-    def __init__(self, job: Job, stored: StoredAnswers, load_answered: LoadAnswered | None) -> None:
+    def __init__(
+        self,
+        job: Job,
+        stored: StoredAnswers,
+        load_answered: LoadAnswered | None,
+        *,
+        has_prefetch: bool,
+    ) -> None:
         super().__init__(job)
         self.stored = stored
         self._load_answered = load_answered
+        self._has_prefetch = has_prefetch
         self._read_spans = lru_cache(maxsize=1)(partial(read_spans, job))
 
     def load(self, part: int, rows: pa.Table) -> pa.Table:
@@ -33,9 +41,7 @@ class AnswerLoader(Loader):
         return super().load(part, rows) if loaded is None else loaded
 
     def complete(self, part: int, changed: pa.Table) -> pa.Table:
-        if not any(operator.asks_server for operator in self.job.phase.operators):
-            return changed
-        return with_answers(changed, self._read_spans(part))
+        return with_answers(changed, self._read_spans(part)) if self._has_prefetch else changed
 
     def operator_context(self) -> AbstractContextManager[None]:
         return use_answers(self.stored)

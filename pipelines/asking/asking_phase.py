@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import ClassVar, Self
 
 from nextscale.infra.failures import NEARLY_ALL
 from nextscale.infra.store.storage import Storage
@@ -26,6 +26,9 @@ class AskingPhase(Phase, Prefetcher):
     # The workspace with the answers of models, if the table is in a temporary one.
     answers_in: Storage | None = None
 
+    # A retry has discarded the answers of these rows. If it is interrupted, any run asks for them.
+    pending: ClassVar[Retry] = Retry(stage="caption", type="bad_answer")
+
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         with paying(storage, self, self.answers_in):
             return super().update(storage, retry, costs)
@@ -42,7 +45,7 @@ class AskingPhase(Phase, Prefetcher):
             stored = StoredAnswers(job.storage, self.table)
         else:
             stored = StoredAnswers(self.answers_in)
-        return AnswerLoader(job, stored, self.load_answered)
+        return AnswerLoader(job, stored, self.load_answered, has_prefetch=self.has_prefetch)
 
     def with_max_failed(self, of_recipe: float) -> Self:
         """Return the phase with one limit for its failed rows and answers.

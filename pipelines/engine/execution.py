@@ -48,12 +48,12 @@ from nextscale.pipelines.engine.one_pass import (
     join_other_sources,
 )
 from nextscale.pipelines.engine.part_tasks import FinishedPart
-from nextscale.pipelines.engine.phase_spec import InputWithResults, PhaseSpec, check_columns
+from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
 from nextscale.pipelines.engine.side_tasks import SideTasks
-from nextscale.pipelines.engine.sizing import SizedPool, size_pool
+from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.unit_inputs import with_unit_inputs
 from nextscale.pipelines.engine.unit_types import Summary
@@ -143,7 +143,7 @@ def run_phase(
         record = with_moves(record, moves_of(*phase.inputs))
     spec = {"operators": phase.operators, **phase.spec}
     run_details = {
-        "pool": _size_pool(replace(phase, pool=pool), is_needed=False).resources,
+        "pool": replace(phase, pool=pool).size_pool(is_needed=False).resources,
         "session": describe_session(),
         "limited_by": limited_by,
         "followers": [follower.phase.table for follower in phase.followers],
@@ -156,14 +156,6 @@ def run_phase(
     # that selects one of them would therefore remove the sample that owns the id.
     job.remove_unlisted(set(written).difference(record.paths()))
     return record
-
-
-def _size_pool(phase: PhaseSpec, *, is_needed: bool) -> SizedPool:
-    """Size a phase's pool for the session as it is now, which changes while the phase runs."""
-    what = f"phase {phase.table}"
-    return size_pool(
-        what, phase.pool, phase.all_operators, phase.gpu_unit_rows, is_needed=is_needed
-    )
 
 
 def _new_cost_file(phase: PhaseSpec) -> str:
@@ -197,10 +189,11 @@ def _update_parts(
         has_prefetched = True
     # Choosing the pool may start a GPU node, so it waits until there is work for one.
     pool = replace(job.phase.pool, num_gpus=0)
-    if _needs_network(job, side_tasks, [number for number, rows in to_compute.items() if rows]):
+    parts_with_work = [number for number, num_rows in to_compute.items() if num_rows]
+    if job.phase.needs_network(parts_with_work, side_tasks.map):
         pool = job.phase.pool
-    if any(to_compute.values()):
-        pool = _size_pool(replace(job.phase, pool=pool), is_needed=False).pool
+    if parts_with_work:
+        pool = replace(job.phase, pool=pool).size_pool(is_needed=False).pool
     job = job.with_pool(pool)
     queue = UnitQueue(job, to_compute)
     shares_gpus = queue.waiting and pool.num_gpus
@@ -242,15 +235,6 @@ def _count_rows(job: Job, side_tasks: SideTasks, outdated: list[int]) -> dict[in
     existing_files = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
     unwritten = [number for number in outdated if not is_finished(job.file(number), existing_files)]
     return side_tasks.map(part_tasks.count, unwritten)
-
-
-def _needs_network(job: Job, side_tasks: SideTasks, parts: list[int]) -> bool:
-    """Return whether computing these parts may run a network."""
-    if job.phase.pool.num_gpus == 0 or not isinstance(job.phase.input, InputWithResults):
-        return bool(parts)
-    # In most runs, the first part already answers the question.
-    groups = (parts[:1], parts[1:])
-    return any(any(side_tasks.map(part_tasks.needs_network, group).values()) for group in groups)
 
 
 def _add_other_sources(job: Job, phases: Sequence[PhaseSpec], queue: UnitQueue) -> list[Job]:
@@ -323,7 +307,7 @@ def _run_with_progress(
     """Run the units and yield the first job's summaries, while tracking progress and costs."""
     job = jobs[0]
     table = job.phase.table
-    sized = _size_pool(job.phase, is_needed=True)
+    sized = job.phase.size_pool(is_needed=True)
     for other in (*job.followers, *jobs[1:]):
         logger.info(f"  {other.phase.table:<28} in one pass with {table}")
     other_costs = [RunCosts() for _ in jobs[1:]]
@@ -380,7 +364,7 @@ def _summaries(
         from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import.
 
         if not sized.is_on_ray:
-            sized = _size_pool(job.phase, is_needed=True)
+            sized = job.phase.size_pool(is_needed=True)
         if sized.cpu_workers:
             units = queue.take_all(sized.cpu_workers, min_rows=sized.pool.batch_rows)
         else:

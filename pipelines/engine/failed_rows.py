@@ -18,7 +18,7 @@ from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import FailedRowsError
 from nextscale.infra.failures import NEARLY_ALL, are_too_many
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, has_trait, parse_table
 from nextscale.infra.tables.records import Part, load_record
 from nextscale.operators.operator import Operator, is_custom, name_of
 from nextscale.pipelines.engine.job import Job
@@ -169,7 +169,7 @@ def _count_failures(job: Job, number: int) -> Failures:
 
 def _list_watched_columns(phase: PhaseSpec) -> dict[int, list[str]]:
     """Return the stored columns of each operator whose nulls may be failures, by its index."""
-    if not Tables.SCORES.includes(phase.table):
+    if not has_trait(phase.table, Trait.WATCHES_NULLS):
         return {}
     watched = {}
     for index, operator in enumerate(phase.operators):
@@ -196,9 +196,9 @@ def _count_values(rows: pa.Table, columns: Sequence[str]) -> int:
 
 def _measure_usual_rate(storage: Storage, table: str, columns: list[str]) -> float:
     """Return the fraction of stored rows with a value, from another source if this one is new."""
-    _, own_source, group = parse_table(table)
-    for source in (own_source, *storage.names(Tables.SCORES)):
-        record = load_record(storage, Tables.SCORES.of(source, group))
+    kind, own_source, group = parse_table(table)
+    for source in (own_source, *storage.names(kind)):
+        record = load_record(storage, Tables(kind).of(source, group))
         stored_names = {name for name, *_ in record.metadata["columns"]} if record else set()
         if record is None or not record.num_rows or not stored_names.issuperset(columns):
             continue

@@ -32,7 +32,7 @@ from nextscale.infra.tables.records import (
     load_versions,
 )
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.pool import HAS_PENDING, PENDING, Pool, Retry
+from nextscale.pipelines.engine.pool import HAS_PENDING, Pool, Retry
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
     INPUT_DIGEST,
@@ -342,7 +342,7 @@ def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> 
     for part in previous.parts if previous else ():
         other_parts.pop(part.file, None)
     if retry is None and previous is not None and HAS_PENDING in previous.metadata:
-        retry = PENDING
+        retry = phase.pending
     return Job(
         storage,
         phase,

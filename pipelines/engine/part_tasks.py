@@ -10,7 +10,6 @@ import pyarrow.compute as pc
 
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.phase_spec import InputWithResults
 from nextscale.pipelines.engine.pool import count_failed
 from nextscale.pipelines.engine.reuse import (
     Split,
@@ -49,11 +48,6 @@ def count(job: Job, part: int) -> int | None:
     split = split_part(job, part)
     write_unit_inputs(job, part, split.rows)
     return None if keeps_file(job, part, split) else len(split.rows)
-
-
-def needs_network(job: Job, part: int) -> bool:
-    rows = job.phase.input
-    return not isinstance(rows, InputWithResults) or rows.needs_network(job.storage, part)
 
 
 def describe_part(job: Job, part: int) -> FinishedPart:

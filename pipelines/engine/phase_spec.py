@@ -7,7 +7,7 @@ parameters. A part's fingerprint adds the row filter and the versions of the par
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import pyarrow as pa
 
@@ -19,6 +19,7 @@ from nextscale.infra.tables.records import ALL_ROWS, RowFilter, TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry, UnreadVideos
+from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 
 
 class InputPart(NamedTuple):
@@ -59,14 +60,6 @@ class Input(Protocol):
         """Return these rows, which are from one source, with everything that operators read."""
 
 
-@runtime_checkable
-class InputWithResults(Protocol):
-    """An `Input` whose rows may already have the results of the operators' networks."""
-
-    def needs_network(self, storage: Storage, part: int) -> bool:
-        """Return whether a row of a part lacks them. If no part does, no GPU is reserved."""
-
-
 @dataclass(frozen=True)
 class Follower:
     """A later phase that loads the same media, and has the earlier phase among its inputs."""
@@ -100,9 +93,10 @@ class PhaseSpec:
     followers: tuple[Follower, ...] = ()
     # The same phase for later sources, whose units may use the same GPU workers (see `one_pass`).
     other_sources: tuple["PhaseSpec", ...] = ()
-    # The default size of a unit on GPUs, if the networks' inputs are larger than two small images.
-    gpu_unit_rows: int | None = None
     max_failed: float = 1.0  # A larger fraction of failed rows stops it (see `failed_rows`).
+
+    # The failed rows that every run computes again (see `HAS_PENDING`).
+    pending: ClassVar[Retry | None] = None
 
     @property
     def reads_previous(self) -> bool:
@@ -155,6 +149,20 @@ class PhaseSpec:
     def part_fingerprint(self, part: int) -> str:
         """Return a digest of a part's operators and inputs. The part is outdated if it changes."""
         return self.input.part(part).fingerprint(self.row_spec, self.row_filter)
+
+    def size_pool(self, *, is_needed: bool) -> SizedPool:
+        """Size the pool for the session as it is now, which changes while the phase runs."""
+        return size_pool(f"phase {self.table}", self.pool, self.all_operators, is_needed=is_needed)
+
+    def needs_network(self, parts: list[int], map_parts: Callable[..., dict[int, Any]]) -> bool:
+        """Return whether computing these parts may run a network. If not, no GPU is reserved.
+
+        ``map_parts`` calls a function with the job and each of some numbers of parts, in tasks.
+        """
+        return bool(parts)
+
+    def count_results(self, rows: pa.Table) -> None:
+        """Add the finished rows of a batch to the worker's amounts (`accounting.USED`)."""
 
     @cached_property
     def read_columns(self) -> frozenset[str]:

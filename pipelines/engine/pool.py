@@ -91,10 +91,8 @@ class Retry:
         return pc.fill_null(matches, False)
 
 
-PENDING = Retry(stage="caption", type="bad_answer")
-"""The rows whose answers a retry has discarded. If it is interrupted, any run asks for them."""
 HAS_PENDING = "has_pending_rows"
-"""The key that the metadata of a table has while it contains such rows."""
+"""The key that the metadata of a table has while it contains `PhaseSpec.pending` rows."""
 
 
 class UnreadVideos(Retry):

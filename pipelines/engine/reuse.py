@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.engine.pool import PENDING
 from nextscale.pipelines.engine.row_inputs import (
     FILE_VERSION,
     INPUT_DIGEST,
@@ -183,8 +182,10 @@ def _split_files(job: Job, files: pa.Table, old: pa.Table) -> Split:
 
 def _retry_mask(job: Job, old: pa.Table) -> pa.ChunkedArray:
     """Return which previous rows have failed and are retried."""
-    is_pending = PENDING.mask(old["error"])
-    return is_pending if job.retry is None else pc.or_(job.retry.mask(old["error"]), is_pending)
+    is_retried = pa.chunked_array([pa.repeat(False, len(old))])
+    for retry in filter(None, (job.retry, job.phase.pending)):
+        is_retried = pc.or_(is_retried, retry.mask(old["error"]))
+    return is_retried
 
 
 @dataclass(frozen=True)

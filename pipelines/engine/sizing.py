@@ -11,8 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from nextscale.infra.networks.memory import local_memory_bytes
-from nextscale.operators.image.probe import Probe
-from nextscale.operators.media_columns import MULTI_IMAGE_COLUMNS
+from nextscale.operators.media_columns import has_many_images
 from nextscale.operators.operator import Operator, needs_device
 from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
@@ -26,7 +25,6 @@ from nextscale.pipelines.engine.stages import split_stages
 
 WORKER_GB = 1.0  # The estimated memory of a worker process with its batches.
 TORCH_GB = 1.0  # The additional memory for PyTorch, a small network and its activations.
-FULL_SIZE_GB = 0.5  # Decoding a photograph of 100 megapixels at its full size needs this much.
 PREPARED_GB = 0.7  # A large unit has 300 MB of inputs for the starter's networks, and one copy.
 # Each unit costs the driver tens of milliseconds, so units that pass through a GPU are large.
 GPU_UNIT_ROWS = 1024
@@ -64,18 +62,12 @@ class SizedPool:
 
 
 def size_pool(
-    what: str,
-    pool: Pool,
-    operators: Sequence[Operator],
-    gpu_unit_rows: int | None = None,
-    *,
-    is_needed: bool = True,
+    what: str, pool: Pool, operators: Sequence[Operator], *, is_needed: bool = True
 ) -> SizedPool:
     """Choose the number of workers and their GPUs and memory for running the operators.
 
     This may start Ray. It waits for a cluster's nodes if the workers are needed now. If no worker
-    fits, it raises a ConfigError whose message starts with ``what``. ``gpu_unit_rows`` replaces
-    `GPU_UNIT_ROWS` for rows with large inputs.
+    fits, it raises a ConfigError whose message starts with ``what``.
     """
     count = partial(count_workers, what, is_needed=is_needed)
     num_gpus = pool.num_gpus
@@ -92,7 +84,7 @@ def size_pool(
     default_workers = 1 if sends_requests else None
     pool = replace(pool, num_gpus=num_gpus, workers=pool.workers or default_workers)
     if pool.unit_rows is None:
-        pool = replace(pool, unit_rows=_choose_unit_rows(operators, num_gpus, gpu_unit_rows))
+        pool = replace(pool, unit_rows=_choose_unit_rows(operators, num_gpus))
     if not uses_ray():
         workers = count(pool.workers, pool.num_cpus, num_gpus=0)
         return SizedPool(pool, workers, is_on_ray=False)
@@ -127,18 +119,16 @@ def size_pool(
     return SizedPool(pool, workers, num_cpu_workers, memory)
 
 
-def _choose_unit_rows(
-    operators: Sequence[Operator], num_gpus: float, gpu_unit_rows: int | None
-) -> int:
+def _choose_unit_rows(operators: Sequence[Operator], num_gpus: float) -> int:
     """Return the default size of a unit."""
     if not num_gpus:
         return SLOW_UNIT_ROWS if sum_model_gb(operators) else UNIT_ROWS
     stages = split_stages(operators)
     # Without `preprocess`, a unit travels with its decoded images, which are large.
     has_small_inputs = 0 < len(stages.preprocessed) == len(stages.device)
-    reads = {name for operator in stages.device for name in operator.reads}
-    if has_small_inputs and reads.isdisjoint({*MULTI_IMAGE_COLUMNS, "candidates"}):
-        return gpu_unit_rows or GPU_UNIT_ROWS
+    reads = (name for operator in stages.device for name in operator.reads)
+    if has_small_inputs and not any(map(has_many_images, reads)):
+        return GPU_UNIT_ROWS
     return UNIT_ROWS
 
 
@@ -160,8 +150,7 @@ def estimate_worker_gb(pool: Pool, operators: Sequence[Operator]) -> float:
     needed_gb = WORKER_GB + sum_model_gb(operators)
     if _may_use_gpu(operators):
         needed_gb += TORCH_GB
-    if any(isinstance(operator, Probe) and operator.full_size for operator in operators):
-        needed_gb += FULL_SIZE_GB
+    needed_gb += max((operator.working_memory_gb for operator in operators), default=0.0)
     return pool.memory_gb or needed_gb
 
 

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ANSWERS_COLUMN, IDENTIFYING, OPTIONAL_INPUTS
+from nextscale.infra.schema import OPTIONAL_INPUTS
 from nextscale.operators.media_columns import TRANSIENT
 from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import (
@@ -60,10 +60,11 @@ class Stages:
         ``stored`` names the columns of the output table, which are always kept.
         """
         # Operators do not declare the optional columns, because they also work without them.
-        needed = {"sample_id", "error", *OPTIONAL_INPUTS, ANSWERS_COLUMN, *IDENTIFYING, *stored}
+        needed = {"sample_id", "error", *OPTIONAL_INPUTS, *stored}
         # An operator that is preprocessed here no longer needs the media (the `TRANSIENT` columns).
         # Other operators need all columns that they read.
         for number, operator in enumerate((*self.device, *self.after)):
+            needed.update(operator.optional_reads)
             if number not in self.preprocessed:
                 needed.update(operator.reads)
                 continue

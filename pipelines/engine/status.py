@@ -6,15 +6,13 @@ from typing import Literal, NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Trait, has_trait
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.table import Table, is_up_to_date, stored
-
-_DECISIONS = (Tables.DECISIONS, Tables.CAPTION_DECISIONS)
 
 
 class State(NamedTuple):
@@ -68,7 +66,7 @@ class DryRun:
     def are_current(self, storage: Storage, records: Iterable[TableRecord]) -> bool:
         """Return whether a real run would leave these tables as they are."""
         for record in records:
-            is_decisions = parse_table(record.table).kind in _DECISIONS
+            is_decisions = has_trait(record.table, Trait.DECIDES)
             # After a change that was undone, a run restores an earlier version of the decisions.
             if record.table in self._outdated or (
                 is_decisions and record != load_record(storage, record.table)

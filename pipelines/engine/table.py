@@ -23,7 +23,7 @@ from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import Lease, hold
-from nextscale.infra.tables.names import Tables, stage_of
+from nextscale.infra.tables.names import Trait, has_trait, stage_of
 from nextscale.infra.tables.records import (
     ALL_ROWS,
     LACKS_ROWS,
@@ -110,8 +110,7 @@ TableAction = Callable[[Storage, Table], TableRecord]
 
 def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
     """Return the stored version of a table, if possible the one with the same settings."""
-    if Tables.PACKS.includes(table.table):
-        # Packs are extended and purged in place, so only their last record is reliable.
+    if has_trait(table.table, Trait.CHANGES_IN_PLACE):
         return load_record(storage, table.table)
     # This empty record only serves to compute the digest of the settings.
     planned = TableRecord(

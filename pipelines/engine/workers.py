@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
@@ -349,9 +348,8 @@ class UnitWorker:
         return pa.concat_tables(tables)
 
     def _to_output_rows(self, batch: pa.Table, schema: pa.Schema) -> pa.Table:
-        """Reduce a fully processed batch to the table's columns, and count its document tokens."""
-        if self.job.phase.key == "doc_id" and "num_tokens" in batch.column_names:
-            USED["tokens"] += pc.sum(batch["num_tokens"]).as_py() or 0
+        """Count a fully processed batch, and reduce it to the table's columns."""
+        self.job.phase.count_results(batch)
         return batch.select(schema.names).cast(schema)
 
 

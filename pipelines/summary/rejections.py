@@ -15,7 +15,7 @@ from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_without_media
 from nextscale.infra.sql.results import ERROR_REASON, input_tables, results_sql
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import Tables, Trait, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.metadata_fields import SIDECAR_ERROR, is_omitted, parse_metadata
 from nextscale.operators.vlm.answer_watch import suggest_fix
@@ -516,7 +516,7 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
     """
     # Decisions have a column `reason`. In other tables, the reason is "<stage>:<error type>".
     decision_reason = "if(starts_with(reason, 'balance:'), 'balance', reason)"
-    decision_kinds = (Tables.DECISIONS, Tables.CAPTION_DECISIONS)
+    decision_kinds = [kind for kind in Tables if Trait.DECIDES in kind.traits]
     kinds = (*decision_kinds, Tables.CAPTIONS, Tables.DOCUMENTS)
     records = [load_record(storage, kind.of(dataset)) for kind in kinds]
 

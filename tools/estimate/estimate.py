@@ -38,7 +38,6 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.session import lazy_session, start_ray
-from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_types import Summary, count_computed
@@ -339,13 +338,7 @@ def _measure_phase(
     """Run a phase's operators on the sample. Return its table and its extrapolated costs."""
     phase = choose_followers(storage, phase)
     # `full_phase` has the workers of a real run. It is only used to extrapolate.
-    sized = size_pool(
-        f"phase {phase.table}",
-        phase.pool,
-        phase.all_operators,
-        phase.gpu_unit_rows,
-        is_needed=False,
-    )
+    sized = phase.size_pool(is_needed=False)
     num_workers = sized.pool.workers or sized.workers
     full_phase = replace(phase, pool=replace(sized.pool, workers=num_workers))
 

@@ -64,7 +64,7 @@ class DocumentInput:
             return loaded
         return loaded.append_column(KNOWN_IMAGES, look_up_images(storage, known, stored))
 
-    def needs_network(self, storage: Storage, part: int) -> bool:
+    def has_unknown_images(self, storage: Storage, part: int) -> bool:
         """Return whether a part has an image whose codes cannot be copied."""
         return has_unknown_images(storage, self._known_for(part), self.documents.path(part))
 

@@ -14,6 +14,7 @@ from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.recipes.sections import Tokenize
 from nextscale.pipelines.stages.extract_codes.document_inputs import DocumentInput
 from nextscale.pipelines.stages.extract_codes.known_codes import find_known
+from nextscale.pipelines.stages.extract_codes.token_phase import TokenPhase
 from nextscale.pipelines.stages.settings import CodeSettings
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.extract_features import ExtractFeatures
@@ -89,10 +90,10 @@ def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[Phase]:
         refuse_bundled_codes(recipe.storage, Tables.TOKENS.of(recipe.tokens_name), bundled_id)
     pool = _choose_pool(recipe, section)
 
-    phases = []
+    phases: list[Phase] = []
     for number in range(section.noise_variants):
         operator = replace(section.operator, noise_variant=section.operator.noise_variant + number)
-        phase = Phase(
+        phase = TokenPhase(
             table=noise_variant_table(recipe.tokens_name, number),
             key="doc_id",
             schema=TOKENS,
@@ -102,8 +103,6 @@ def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[Phase]:
             pool=pool,
             inputs=(documents,),
             metadata=operator.metadata,
-            # Two units fill a batch better than one, because the last unit of a part is smaller.
-            gpu_unit_rows=max(pool.batch_rows, pool.device_rows // 2),
         )
         phases.append(phase)
     return phases
