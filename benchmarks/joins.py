@@ -23,7 +23,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.run import open_run
+from nextscale.pipelines.run import open_dataset_run
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.index_sources import index_sources
 
@@ -87,7 +87,7 @@ def main(folder: Path, num_rows: int, num_tables: int) -> None:
 
     peak_bytes = [0]
     threading.Thread(target=watch_memory, args=(peak_bytes,), daemon=True).start()
-    with open_run(recipe, "", None, None):
+    with open_dataset_run(recipe, "", None, None):
         [samples] = index_sources(Run(recipe, run))
     print(f"largest process: {peak_bytes[0] / 1e9:.2f} GB")
 

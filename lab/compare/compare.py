@@ -41,7 +41,7 @@ from nextscale.pipelines.engine.tasks import as_ray_task
 from nextscale.pipelines.plan.changes import approve
 from nextscale.pipelines.plan.redone import plan_new_settings
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, open_run, open_session, require_pools, run
+from nextscale.pipelines.run import check, open_dataset_run, open_session, require_pools, run
 
 logger = logging.getLogger(__name__)
 
@@ -163,7 +163,7 @@ def _prepare_run(
     with open_session(recipes, ray_address, num_cpus):
         for recipe in mixed_in_recipes.values():
             run(recipe, "tokenize", yes=yes)
-        with open_run(first_recipe, experiment.name, ray_address, num_cpus):
+        with open_dataset_run(first_recipe, experiment.name, ray_address, num_cpus):
             require_pools(variants[0].recipe, outdated_tables)
             yield
 

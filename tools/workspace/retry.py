@@ -36,7 +36,7 @@ from nextscale.pipelines.run import (
     check,
     compare_recipe,
     log_kept_samples,
-    open_run,
+    open_dataset_run,
     require_pools,
     run_dag,
 )
@@ -86,7 +86,7 @@ def retry_failed(
     """
     checked = check(recipe)
     check_choice(recipe, choice)
-    with open_run(recipe, name, ray_address, num_cpus):
+    with open_dataset_run(recipe, name, ray_address, num_cpus):
         require_pools(recipe, checked.outdated)
         outcomes = retry(recipe, choice)
     log_kept_samples(recipe)
