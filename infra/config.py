@@ -161,12 +161,12 @@ def derived[T](default: T) -> T:
 
 
 def written_fields(cls: type) -> list[dataclasses.Field[Any]]:
-    """Return the fields of a dataclass that schemas, references and suggestions offer to users."""
+    """Return the fields of a dataclass that users may write."""
     fields = dataclasses.fields(cls)
     return [field for field in fields if field.init and not field.metadata.get("is_derived")]
 
 
-def build[T](cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
+def build[T](cls: type[T], tree: Mapping[str, Any], place: str = "", **derived_values: Any) -> T:
     """Create a dataclass from parsed YAML, and check all keys and types.
 
     Args:
@@ -174,18 +174,19 @@ def build[T](cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
             with string keys, Literals and ``X | None``.
         tree: The values of the fields, as nested dicts and lists.
         place: The dotted key of ``tree`` in its recipe, for error messages.
+        **derived_values: The values of `derived` fields, which ``tree`` may not contain.
 
     Raises:
         ConfigError: A key is unknown or missing, or a value is invalid.
     """
     hints = field_types(cls)
-    fields = {field.name: field for field in dataclasses.fields(cls) if field.init}  # type: ignore[arg-type]
+    fields = {field.name: field for field in written_fields(cls)}
     for key in tree:
         if key not in fields:
             hint = _suggest_key(cls, str(key), place)
             raise ConfigError(f"unknown key `{_dotted_key(place, key)}`: {hint}")
 
-    values = {}
+    values = dict(derived_values)
     for name, field in fields.items():
         where = _dotted_key(place, name)
         if name in tree:

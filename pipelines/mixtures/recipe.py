@@ -200,12 +200,16 @@ def load_mixture(name: str | Path, overrides: config.Overrides = ()) -> tuple[Mi
     check_kind(name, "mixture")
     tree = read_recipe(name, overrides)
     del tree["kind"]
-    return config.build(Mixture, tree), recipe_path(split_tag(str(name))[0]).parent
+    file, tag = split_tag(str(name))
+    return config.build(Mixture, tree, as_of=tag), recipe_path(file).parent
 
 
-def _read_dataset(mixture: Mixture, path: Path, changes: dict[str, Any]) -> Recipe:
+def _read_dataset(
+    mixture: Mixture, path: Path, changes: dict[str, Any], own_level: int | None = None
+) -> Recipe:
     check_kind(path, "dataset")
-    return build_recipe(read_recipe(f"{path}@{mixture.as_of}" if mixture.as_of else path, changes))
+    tree = read_recipe(f"{path}@{mixture.as_of}" if mixture.as_of else path, changes)
+    return build_recipe(tree, as_of=mixture.as_of, own_level=own_level)
 
 
 def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
@@ -245,8 +249,8 @@ def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: P
         changes["tokenizer"] = mixture.tokenizer
 
     recipe_level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
-    if component.level not in (None, recipe_level):
-        changes["own_level"] = recipe.level
-        changes["documents.level"] = component.level
-        changes["tokenize.operator.level"] = component.level
-    return _read_dataset(mixture, path, changes)
+    if component.level in (None, recipe_level):
+        return _read_dataset(mixture, path, changes)
+    changes["documents.level"] = component.level
+    changes["tokenize.operator.level"] = component.level
+    return _read_dataset(mixture, path, changes, own_level=recipe.level)

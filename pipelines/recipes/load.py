@@ -6,6 +6,7 @@ from dataclasses import fields
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.recipes.built_in import split_tag
 from nextscale.pipelines.recipes.derived import with_level, with_media
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -39,11 +40,17 @@ def load_recipe(name: Recipe | str | os.PathLike[str], overrides: config.Overrid
     if not isinstance(name, str | os.PathLike):
         raise ConfigError(f"the recipe is a {type(name).__name__}: pass a file or a Recipe")
     check_kind(os.fspath(name), "dataset")
-    return build_recipe(read_recipe(os.fspath(name), overrides))
+    _, tag = split_tag(os.fspath(name))
+    return build_recipe(read_recipe(os.fspath(name), overrides), as_of=tag)
 
 
-def build_recipe(tree: dict[str, object]) -> Recipe:
-    """Build the recipe of a parsed YAML file. Raises ConfigError if it is invalid."""
+def build_recipe(
+    tree: dict[str, object], *, as_of: str | None = None, own_level: int | None = None
+) -> Recipe:
+    """Build the recipe of a parsed YAML file. Raises ConfigError if it is invalid.
+
+    ``as_of`` and ``own_level`` are fields of `Recipe` that a file cannot set.
+    """
     media = str(tree.get("media", DEFAULT_MODALITY))
     class_ = recipe_class(media)
     sections = {key: value for key, value in tree.items() if key not in ("kind", "media")}
@@ -63,7 +70,7 @@ def build_recipe(tree: dict[str, object]) -> Recipe:
         sections["sources"] = with_media(sections["sources"], media)
     if "tokenize" in sections:
         sections["tokenize"] = with_level(sections["tokenize"], sections.get("documents"))
-    return config.build(class_, sections)
+    return config.build(class_, sections, as_of=as_of, own_level=own_level)
 
 
 def _section_names(class_: type[Recipe]) -> set[str]:

@@ -36,7 +36,7 @@ def read_recipe(name: str | Path, overrides: config.Overrides = ()) -> dict[str,
     tree |= {key: today[key] for key in TODAY if key in today}
     # The tag's samples have the overrides, and the file may have changed since.
     tree.pop("overrides", None)
-    return config.with_overrides(tree, overrides) | {"as_of": tag}
+    return config.with_overrides(tree, overrides)
 
 
 def list_component_files(tree: dict[str, Any], folder: Path) -> list[Path]:

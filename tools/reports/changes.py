@@ -124,7 +124,7 @@ def _list_settings(recipes: dict[str, Any]) -> dict[str, str]:
     """Return the JSON of each setting that a tag freezes, by its file and dotted path."""
     settings: dict[str, str] = {}
     for file, tree in recipes.items():
-        for key in tree.keys() - {*TODAY, "as_of", "overrides"}:
+        for key in tree.keys() - {*TODAY, "overrides"}:
             settings |= {f"{file}: {path}": value for path, value in _flatten(key, tree[key])}
     return settings
 

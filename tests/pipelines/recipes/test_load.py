@@ -180,3 +180,15 @@ def test_a_relative_workspace_is_the_same_in_a_worker_with_another_folder(tmp_pa
     monkeypatch.chdir(tmp_path.parent)
     # `SMALLEST` has the relative workspace "w".
     assert pickle.loads(pickled_recipe).storage.root == str(tmp_path / "w")
+
+
+@pytest.mark.parametrize(
+    "override",
+    ["as_of=v1", "names_tokenizer=false", "own_level=512", "sources.s.vector_columns=[img]"],
+)
+def test_a_file_cannot_set_what_nextscale_derives(tmp_path, override):
+    path = tmp_path / "recipe.yaml"
+    path.write_text(yaml.safe_dump(SMALLEST))
+    key = override.partition("=")[0].rpartition(".")[2]
+    with pytest.raises(ConfigError, match=f"unknown key `.*{key}`"):
+        load_recipe(path, [override])

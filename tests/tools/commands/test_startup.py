@@ -7,7 +7,6 @@ from pathlib import Path
 
 import yaml
 
-from nextscale.infra.config import as_dict
 from nextscale.pipelines.recipes.recipe import Recipe
 
 CODE = """
@@ -24,7 +23,9 @@ def test_reading_commands_import_few_packages(curated: Recipe, tmp_path: Path) -
     tree = {
         "dataset": curated.dataset,
         "workspace": curated.workspace,
-        "sources": as_dict(curated)["sources"],
+        "sources": [
+            {"name": item.name, "kind": item.kind, "path": item.path} for item in curated.sources
+        ],
         "tokenize": {},
     }
     path = curated.storage.path("recipe.yaml")

@@ -15,7 +15,6 @@ import torch
 import yaml
 from PIL import Image
 
-from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode as decode_picture
 from nextscale.infra.schema import DOCUMENTS, TOKENS
@@ -226,8 +225,8 @@ def test_the_page_shows_the_images_of_a_diffusion_decoder(
     """Train for one step on the dataset, and show the result next to the tokenizer's images."""
     dataset = tmp_path / "dataset.yaml"
     output = tmp_path / "decoder"
-    recipe_dict = config.as_dict(coded)
-    settings = {name: recipe_dict[name] for name in ("dataset", "workspace", "sources")}
+    sources = [{"name": item.name, "kind": item.kind, "path": item.path} for item in coded.sources]
+    settings = {"dataset": coded.dataset, "workspace": coded.workspace, "sources": sources}
     settings |= {"scores": [], "documents": {"level": LEVEL}, "tokenize": {}}
     dataset.write_text(yaml.safe_dump(settings))
     recipe = tmp_path / "decoder.yaml"
