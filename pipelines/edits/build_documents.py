@@ -2,22 +2,24 @@
 
 import itertools
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import CORRECTED, DOCUMENTS, ERROR_TYPE, doc_id
+from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.operators.edits.edit_types import changes_view
 from nextscale.operators.edits.pair_document import EDIT_TURN, PairDocument
 from nextscale.pipelines.edits.layout import edit_columns
-from nextscale.pipelines.edits.recipe import PairRecipe
+from nextscale.pipelines.edits.recipe import EditDocuments
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, text_digests
+from nextscale.pipelines.recipes.score_schemas import ScoreGroups
 from nextscale.pipelines.sources.document_pixels import SCORED, fail_unscored
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
@@ -25,14 +27,26 @@ from nextscale.pipelines.sources.records import failure
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run, score_columns
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
+from nextscale.pipelines.stages.settings import DocumentSettings
 
 
-def build_documents(run: Run[PairRecipe], kept: Curated) -> Documents:
+class EditDocumentSettings(DocumentSettings, ScoreGroups, Protocol):
+    """The settings of `build_documents` for edits."""
+
+    @property
+    def documents(self) -> EditDocuments: ...
+    @property
+    def image_sizes(self) -> tuple[Size, ...]: ...
+    @property
+    def aligns_edits(self) -> bool: ...
+
+
+def build_documents(run: Run[EditDocumentSettings], kept: Curated) -> Documents:
     """Write one document for each kept edit, or series of consecutive edits."""
     return write_documents(run, document_phase(run.recipe, kept), kept.decisions)
 
 
-def document_phase(recipe: PairRecipe, curated: Curated) -> Phase:
+def document_phase(recipe: EditDocumentSettings, curated: Curated) -> Phase:
     """Return the phase that writes one document per kept edit or series of consecutive edits."""
     settings = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)

@@ -3,19 +3,41 @@
 `operators.video.frame_selection` drops static frames and those with only camera motion.
 """
 
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FRAMES
+from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
+from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.sections import LevelDocuments
+from nextscale.pipelines.recipes.videos import Frames
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts, sample_tables
+from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Curated, Run
 from nextscale.pipelines.stages.inputs import KeptInput
+from nextscale.pipelines.stages.settings import StageSettings
+
+
+class FrameSettings(StageSettings, Protocol):
+    """The settings of `select_frames`. The frames are stored at the size of the documents."""
+
+    @property
+    def sources(self) -> tuple[Source, ...]: ...
+    @property
+    def samples_per_part(self) -> int: ...
+    @property
+    def frames(self) -> Frames: ...
+    @property
+    def documents(self) -> LevelDocuments: ...
+    @property
+    def image_sizes(self) -> tuple[Size, ...]: ...
+
+    def candidate_probe(self, short_side: int, partner_short_side: int) -> ClipProbe: ...
 
 
 class SelectedFrames(NamedTuple):
@@ -26,14 +48,14 @@ class SelectedFrames(NamedTuple):
     frames: TableRecord
 
 
-def select_frames(run: Run[VideoRecipe], kept: Curated) -> SelectedFrames:
+def select_frames(run: Run[FrameSettings], kept: Curated) -> SelectedFrames:
     """Select the frames of the kept clips."""
     recipe = run.recipe
     parts = dataset_parts(recipe.sources, kept.samples, recipe.samples_per_part)
     return SelectedFrames(kept, parts, run.update(frame_phase(recipe, parts, kept.decisions)))
 
 
-def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
+def frame_operators(recipe: FrameSettings) -> tuple[Operator, ...]:
     """Return the operators that decode candidate frames of a clip and select some of them.
 
     Raises ConfigError for settings that contradict each other.
@@ -62,7 +84,7 @@ def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
 
 
 def frame_phase(
-    recipe: VideoRecipe, parts: tuple[DatasetPart, ...], decisions: TableRecord
+    recipe: FrameSettings, parts: tuple[DatasetPart, ...], decisions: TableRecord
 ) -> Phase:
     """Return the phase that selects frames from the kept clips.
 

@@ -1,10 +1,10 @@
-"""The settings that the shared stages read. The type checker rejects any other use of a recipe.
+"""The settings of the stages that all modalities share. Other stages declare theirs in their files.
 
-`Recipe` has all these properties, and documents them. `score` receives the whole recipe, because it
-derives other recipes from it. A stage of one modality receives that modality's recipe.
+No stage knows the class of a recipe, so the type checker rejects a setting that a stage has not
+declared. `Recipe` has all these properties, and documents them.
 """
 
-from typing import Protocol
+from typing import Any, Protocol, Self
 
 from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.store.storage import Storage
@@ -13,6 +13,7 @@ from nextscale.operators.image.blocklist import Blocklist
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.settings import Decide, Usability
+from nextscale.pipelines.recipes.score_schemas import ScoreGroups
 from nextscale.pipelines.recipes.sections import (
     Downloads,
     Generate,
@@ -52,6 +53,29 @@ class IndexSettings(StageSettings, Protocol):
 
     def media_phase(self, source: Source) -> Downloads | Generate | None: ...
     def index_kind(self, source: Source) -> Tables: ...
+
+
+class ScoreSettings(IndexSettings, ScoreGroups, Protocol):
+    """The settings of `score`. Rules, duplicates and the split decide which samples it skips."""
+
+    @property
+    def decide(self) -> Decide: ...
+    @property
+    def caption_rules(self) -> tuple[Rule, ...]: ...
+    @property
+    def duplicates(self) -> Duplicates | None: ...
+    @property
+    def hold_out(self) -> float: ...
+    @property
+    def has_images(self) -> bool: ...
+    @property
+    def as_of(self) -> str | None: ...
+
+    def reads_stored(self, group: ScoreGroup) -> bool: ...
+    def earlier_scores(self, group: ScoreGroup) -> tuple[str, ...]: ...
+    def without_faces(self) -> Self: ...
+    # The stage adds what later readers of its tables need (see `gates.with_stored_readers`).
+    def __replace__(self, *args: Any, **changes: Any) -> Self: ...
 
 
 class DeduplicationSettings(StageSettings, Protocol):
@@ -98,6 +122,15 @@ class SplitSettings(StageSettings, Protocol):
     def hold_out(self) -> float: ...
     @property
     def hold_out_by(self) -> str | None: ...
+
+
+class DocumentSettings(SplitSettings, Protocol):
+    """What `build_documents` reads in every modality."""
+
+    @property
+    def sources(self) -> tuple[Source, ...]: ...
+    @property
+    def samples_per_part(self) -> int: ...
 
 
 class CodeSettings(StageSettings, Protocol):

@@ -1,5 +1,7 @@
 """The stage `build_documents` for texts, instructions and chats (paper, 5.5)."""
 
+from typing import Protocol
+
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
 from nextscale.operators.text.text_document import TextDocument
@@ -8,15 +10,23 @@ from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput
-from nextscale.pipelines.texts.recipe import TextRecipe
+from nextscale.pipelines.stages.settings import DocumentSettings
+from nextscale.pipelines.texts.recipe import TextDocuments
 
 
-def build_documents(run: Run[TextRecipe], kept: Curated) -> Documents:
+class TextDocumentSettings(DocumentSettings, Protocol):
+    """The settings of `build_documents` for texts."""
+
+    @property
+    def documents(self) -> TextDocuments: ...
+
+
+def build_documents(run: Run[TextDocumentSettings], kept: Curated) -> Documents:
     """Write one document for each kept text or chat."""
     return write_documents(run, document_phase(run.recipe, kept), kept.decisions)
 
 
-def document_phase(recipe: TextRecipe, curated: Curated) -> Phase:
+def document_phase(recipe: TextDocumentSettings, curated: Curated) -> Phase:
     """Return the phase that writes one training document for each kept text or chat."""
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)

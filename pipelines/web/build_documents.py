@@ -1,30 +1,45 @@
 """The stage `build_documents` for web pages and conversations (paper, 5.1 and 5.4)."""
 
 from dataclasses import dataclass
+from typing import Protocol
 
 import pyarrow as pa
 
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
+from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.recipes.score_schemas import ScoreGroups
+from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
 from nextscale.pipelines.sources.named_images import read_page_images
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Curated, Documents, Run
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
+from nextscale.pipelines.stages.settings import DocumentSettings
 from nextscale.pipelines.web.page_images import wanted_names
-from nextscale.pipelines.web.recipe import WebRecipe
 from nextscale.pipelines.web.score import with_verdicts
 
 
-def build_documents(run: Run[WebRecipe], kept: Curated) -> Documents:
+class WebDocumentSettings(DocumentSettings, ScoreGroups, Protocol):
+    """The settings of `build_documents` for web pages and conversations."""
+
+    @property
+    def documents(self) -> LevelDocuments: ...
+    @property
+    def document_operator(self) -> WebDocument: ...
+    @property
+    def images_group(self) -> ScoreGroup: ...
+
+
+def build_documents(run: Run[WebDocumentSettings], kept: Curated) -> Documents:
     """Write one document for each kept page or conversation."""
     return write_documents(run, document_phase(run.recipe, kept), kept.decisions)
 
 
-def document_phase(recipe: WebRecipe, curated: Curated) -> Phase:
+def document_phase(recipe: WebDocumentSettings, curated: Curated) -> Phase:
     """Return the phase that writes one training document for each kept page or conversation.
 
     Its kept images are cropped to the sizes of the tokenizer's schedules.

@@ -6,6 +6,7 @@ score column ``images``.
 
 from dataclasses import dataclass
 from functools import cached_property, partial
+from typing import Protocol
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -13,15 +14,23 @@ import pyarrow.compute as pc
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.web.web_images import WebImages
 from nextscale.pipelines.sources.named_images import image_places, read_page_images
 from nextscale.pipelines.stages.context import Run, Scored
 from nextscale.pipelines.stages.inputs import SampleInput
 from nextscale.pipelines.stages.score.score import score as score_samples
+from nextscale.pipelines.stages.settings import ScoreSettings
 from nextscale.pipelines.web.page_images import wanted_names
-from nextscale.pipelines.web.recipe import WebRecipe
 
 
-def score(run: Run[WebRecipe], samples: tuple[TableRecord, ...]) -> Scored:
+class WebScoreSettings(ScoreSettings, Protocol):
+    """The settings of `score`, and the operator that selects a document's images."""
+
+    @property
+    def selection(self) -> WebImages: ...
+
+
+def score(run: Run[WebScoreSettings], samples: tuple[TableRecord, ...]) -> Scored:
     """Compute all score groups for the table of ``samples`` of each source."""
     return score_samples(
         run, samples, partial(WebInput, max_images=run.recipe.selection.max_images)

@@ -1,18 +1,28 @@
 """The stage `build_documents` for clips: frames and the texts between them (paper, 5.4)."""
 
+from typing import Protocol
+
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.clip_document import ClipDocument
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.sections import LevelDocuments
 from nextscale.pipelines.sources.parts import DatasetPart, sample_tables
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
 from nextscale.pipelines.stages.context import Documents, Run
 from nextscale.pipelines.stages.recaption.clips import CaptionedClips, FramesInput
+from nextscale.pipelines.stages.settings import DocumentSettings
 
 
-def build_documents(run: Run[VideoRecipe], captioned: CaptionedClips) -> Documents:
+class ClipDocumentSettings(DocumentSettings, Protocol):
+    """The settings of `build_documents` for clips."""
+
+    @property
+    def documents(self) -> LevelDocuments: ...
+
+
+def build_documents(run: Run[ClipDocumentSettings], captioned: CaptionedClips) -> Documents:
     """Write one interleaved document for each clip whose texts have passed the rules."""
     parts, frames, captions, decisions, kept = captioned
     phase = clip_document_phase(run.recipe, parts, frames, captions, decisions)
@@ -20,7 +30,7 @@ def build_documents(run: Run[VideoRecipe], captioned: CaptionedClips) -> Documen
 
 
 def clip_document_phase(
-    recipe: VideoRecipe,
+    recipe: ClipDocumentSettings,
     parts: tuple[DatasetPart, ...],
     frames: TableRecord,
     captions: TableRecord,

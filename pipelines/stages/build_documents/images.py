@@ -3,21 +3,26 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Protocol, Self
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import DOCUMENTS, SOURCE_FILE
+from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import RowFilter, TableRecord
 from nextscale.operators.image.image_document import ImageText
+from nextscale.operators.image.probe import Probe
+from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
+from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.job import reusable_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.images import Captions, ImageDocuments
+from nextscale.pipelines.recipes.score_schemas import ScoreGroups
 from nextscale.pipelines.sources import document_pixels
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.stages.build_documents.write_documents import write_documents
@@ -25,10 +30,28 @@ from nextscale.pipelines.stages.context import Curated, Documents, Run, score_co
 from nextscale.pipelines.stages.inputs import DocumentTasks, KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import UsableChoicesInput, variant_conditions
 from nextscale.pipelines.stages.recaption.images import CaptionedImages
+from nextscale.pipelines.stages.settings import DocumentSettings
 from nextscale.pipelines.stages.transform_trial import try_transforms
 
 
-def build_documents(run: Run[ImageRecipe], captioned: CaptionedImages) -> Documents:
+class ImageDocumentSettings(DocumentSettings, ScoreGroups, Protocol):
+    """The settings of `build_documents` for images."""
+
+    @property
+    def documents(self) -> ImageDocuments: ...
+    @property
+    def image_sizes(self) -> tuple[Size, ...]: ...
+    @property
+    def probe(self) -> Probe: ...
+    @property
+    def captions(self) -> Captions: ...
+    @property
+    def caption_rules(self) -> tuple[Rule, ...]: ...
+
+    def without_faces(self) -> Self: ...
+
+
+def build_documents(run: Run[ImageDocumentSettings], captioned: CaptionedImages) -> Documents:
     """Write one document for each image whose caption has passed the rules."""
     caption_decisions = [captioned.decisions] if run.recipe.caption_rules else []
     phase = document_phase(run.recipe, *captioned)
@@ -40,14 +63,14 @@ def select_scores(columns: Iterable[str]) -> tuple[str, ...]:
     return tuple(name for name in dict.fromkeys(columns) if name not in (*SAMPLE_COLUMNS, "text"))
 
 
-def document_operator(recipe: ImageRecipe, *, crop_bars: bool) -> ImageText:
+def document_operator(recipe: ImageDocumentSettings, *, crop_bars: bool) -> ImageText:
     """Return the operator that crops the images to the sizes of the recipe's tokenizer."""
     section = recipe.documents
     sizes = recipe.image_sizes
     return replace(section.operator, crop_bars=crop_bars, level=section.level, sizes=sizes)
 
 
-def document_tasks(recipe: ImageRecipe) -> DocumentTasks:
+def document_tasks(recipe: ImageDocumentSettings) -> DocumentTasks:
     """Return what decides whether an image teaches generation or captioning."""
     section = recipe.documents
     return DocumentTasks(
@@ -60,7 +83,7 @@ def document_tasks(recipe: ImageRecipe) -> DocumentTasks:
 
 
 def document_phase(
-    recipe: ImageRecipe, curated: Curated, captions: TableRecord, decisions: TableRecord
+    recipe: ImageDocumentSettings, curated: Curated, captions: TableRecord, decisions: TableRecord
 ) -> Phase:
     """Return the phase that combines each kept image with its captions into a training document.
 
@@ -82,7 +105,7 @@ def document_phase(
     operator = document_operator(recipe, crop_bars=crop_bars)
 
     tasks = document_tasks(recipe)
-    phase = Phase(
+    phase = AskingPhase(  # A user's transform may ask a model.
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
@@ -111,7 +134,7 @@ def document_phase(
     return _refer_to_sources(recipe, phase, score_columns(recipe, curated, document_pixels.SCORES))
 
 
-def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -> Phase:
+def _refer_to_sources(recipe: ImageDocumentSettings, phase: Phase, scores: ScoreColumns) -> Phase:
     """Return the phase with references instead of pixels, unless the pixels must be stored."""
     if not scores.names:
         return phase
@@ -128,7 +151,7 @@ def _refer_to_sources(recipe: ImageRecipe, phase: Phase, scores: ScoreColumns) -
     return with_references(recipe, phase)
 
 
-def with_references(recipe: Recipe, phase: Phase) -> Phase:
+def with_references(recipe: DocumentSettings, phase: Phase) -> Phase:
     """Return a phase of scored images whose documents refer to the files where they can."""
     assert isinstance(phase.input, ScoredFilesInput)
     roots = {source.name: source.storage.root for source in recipe.sources}

@@ -7,7 +7,7 @@ with its decisions. Frames and documents contain images, and therefore use small
 """
 
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -25,16 +25,26 @@ from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
-from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.videos import Clips, TransitionTexts
 from nextscale.pipelines.sources.parts import DatasetPart, sample_tables
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import ScoreColumns, read_kept_ids, read_sample_rows
 from nextscale.pipelines.stages.recaption.shown_parts import with_shown_videos
 from nextscale.pipelines.stages.select_frames import SelectedFrames
+from nextscale.pipelines.stages.settings import FilterSettings
 
 CLIP_CAPTIONS = CAPTIONS.insert(CAPTIONS.get_field_index("error"), TRANSITIONS)
 """The columns of ``captions/<dataset>`` for clips."""
+
+
+class TransitionSettings(FilterSettings, Protocol):
+    """The settings of `recaption` for clips."""
+
+    @property
+    def transitions(self) -> TransitionTexts: ...
+    @property
+    def clips(self) -> Clips: ...
 
 
 class CaptionedClips(NamedTuple):
@@ -47,7 +57,7 @@ class CaptionedClips(NamedTuple):
     kept: TableRecord  # The decisions of the main rules.
 
 
-def recaption(run: Run[VideoRecipe], selected: SelectedFrames) -> CaptionedClips:
+def recaption(run: Run[TransitionSettings], selected: SelectedFrames) -> CaptionedClips:
     """Caption the clips and their transitions, and apply the rules for these texts."""
     curated, parts, frames = selected
     phase = transition_phase(run.recipe, parts, frames, curated.contents)
@@ -191,7 +201,7 @@ def _with_captions(rows: pa.Table, captions: pa.Table) -> pa.Table:
 
 
 def transition_phase(
-    recipe: VideoRecipe,
+    recipe: TransitionSettings,
     parts: tuple[DatasetPart, ...],
     frames: TableRecord,
     contents: tuple[TableRecord, ...] = (),

@@ -6,7 +6,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, Self
 
 import pyarrow as pa
 
@@ -21,6 +21,7 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.media_columns import is_transient
 from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.changed_images import ImageChanges
 from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.decisions.columns import (
     EMBEDDING,
@@ -31,15 +32,33 @@ from nextscale.pipelines.decisions.columns import (
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import Input
-from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.score_schemas import score_schemas
+from nextscale.pipelines.recipes.images import Captions, ImageDocuments
+from nextscale.pipelines.recipes.score_schemas import ScoreGroups, score_schemas
+from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.stages.context import Curated, Run, score_columns
 from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
+from nextscale.pipelines.stages.settings import FilterSettings
 from nextscale.pipelines.stages.transform_trial import try_transforms
+
+
+class CaptionSettings(FilterSettings, ScoreGroups, Protocol):
+    """The settings of `recaption` for images. A model sees each image as its document has it."""
+
+    @property
+    def captions(self) -> Captions: ...
+    @property
+    def documents(self) -> ImageDocuments: ...
+    @property
+    def probe(self) -> Probe: ...
+    @property
+    def image_changes(self) -> ImageChanges | None: ...
+
+    def stored_features(self, group: ScoreGroup) -> set[str]: ...
+    def without_faces(self) -> Self: ...
 
 
 class CaptionedImages(NamedTuple):
@@ -50,14 +69,14 @@ class CaptionedImages(NamedTuple):
     decisions: TableRecord  # The decisions of the caption rules, or else of the main rules.
 
 
-def recaption(run: Run[ImageRecipe], kept: Curated) -> CaptionedImages:
+def recaption(run: Run[CaptionSettings], kept: Curated) -> CaptionedImages:
     """Caption the kept images, and apply the rules for captions."""
     captions = run.update(caption_phase(run.recipe, kept))
     decisions = filter_captions(run, kept, captions) or kept.decisions
     return CaptionedImages(kept, captions, decisions)
 
 
-def caption_operator(recipe: ImageRecipe) -> Caption:
+def caption_operator(recipe: CaptionSettings) -> Caption:
     """Return the recipe's captioner, with what follows from its other sections."""
     caption = recipe.captions.operator
     documents = recipe.documents
@@ -74,7 +93,7 @@ def caption_operator(recipe: ImageRecipe) -> Caption:
     )
 
 
-def caption_phase(recipe: ImageRecipe, curated: Curated) -> Phase:
+def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
     """Return the phase that captions the kept samples and scores the resulting texts.
 
     Images are decoded only if an operator needs them.
@@ -160,7 +179,7 @@ def _load_without_files(
     return loaded.append_column("bytes", pa.nulls(len(loaded), pa.large_binary()))
 
 
-def find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:
+def find_caption_scores(recipe: CaptionSettings) -> frozenset[str]:
     """Return the score columns that are computed from a sample's caption, even indirectly."""
     names = {"caption"}
     for operator in recipe.listed_operators:
@@ -169,7 +188,7 @@ def find_caption_scores(recipe: ImageRecipe) -> frozenset[str]:
     return frozenset(names - {"caption"})
 
 
-def _scores_in(recipe: ImageRecipe, conditions: Sequence[str]) -> list[str]:
+def _scores_in(recipe: CaptionSettings, conditions: Sequence[str]) -> list[str]:
     """Return the score columns that SQL conditions read, with those of the further captions."""
     used_names = set().union(*map(columns_of, conditions)) - set(SAMPLE_COLUMNS)
     schemas = score_schemas(recipe)
@@ -181,7 +200,7 @@ def _scores_in(recipe: ImageRecipe, conditions: Sequence[str]) -> list[str]:
 
 
 def _use_stored_embeddings(
-    recipe: ImageRecipe, curated: Curated, phase: AskingPhase, kept: KeptInput, probe: Probe
+    recipe: CaptionSettings, curated: Curated, phase: AskingPhase, kept: KeptInput, probe: Probe
 ) -> AskingPhase:
     """Let the caption phase read its encoder's features, if a score group has stored them."""
     stored_columns = {name for group in recipe.scores for name in recipe.stored_features(group)}
@@ -203,14 +222,14 @@ def _use_stored_embeddings(
     )
 
 
-def prompt_scores(recipe: ImageRecipe) -> tuple[str, ...]:
+def prompt_scores(recipe: CaptionSettings) -> tuple[str, ...]:
     """Return the score columns that the captioning prompts refer to."""
     reads = recipe.captions.operator.reads
     other_columns = (*SAMPLE_COLUMNS, ROUTED_STYLE)
     return tuple(name for name in reads if name not in other_columns and not is_transient(name))
 
 
-def caption_scorers(recipe: ImageRecipe) -> tuple[Operator, ...]:
+def caption_scorers(recipe: CaptionSettings) -> tuple[Operator, ...]:
     """Return the operators that score image-text similarity for new captions, if it is enabled."""
     similarity = recipe.captions.similarity
     return () if similarity is None else (replace(similarity, of="text"),)

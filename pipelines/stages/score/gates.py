@@ -9,9 +9,11 @@ Duplicates ask for the same as the split if a rejected sample can decide about a
 condition that the recipe states as a group's `gate` applies in any case.
 """
 
+import copy
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import takewhile
+from typing import cast
 
 from nextscale.infra.schema import OVERRIDE
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables, parse_table
@@ -20,30 +22,30 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.pipelines.decisions.columns import GROUP_COUNTS, rule_columns
 from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule, may_keep_sql
-from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.score_schemas import score_schemas
 from nextscale.pipelines.recipes.sections import ScoreGroup
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.index_sources.overrides import list_drops
+from nextscale.pipelines.stages.settings import ScoreSettings
 
 IMAGE_HASHES = ScoreGroup(name="image_hashes", operators=(PerceptualHash(),))
 
 
-def with_image_hashes(recipe: Recipe) -> Recipe:
+def with_image_hashes[S: ScoreSettings](recipe: S) -> S:
     """Return a recipe of images that scores their perceptual hashes, by which copies are found."""
     if not _lacks_hashes(recipe):
         return recipe
     # With a gate, the group does not replace the table of contents of a recipe without scores.
     group = IMAGE_HASHES if recipe.scores else replace(IMAGE_HASHES, gate="true")
-    return replace(recipe, scores=(*recipe.scores, group))
+    return cast(S, copy.replace(recipe, scores=(*recipe.scores, group)))
 
 
-def _lacks_hashes(recipe: Recipe) -> bool:
+def _lacks_hashes(recipe: ScoreSettings) -> bool:
     has_hashes = any("phash" in operator.writes.names for operator in recipe.listed_operators)
     return recipe.modality.example == "image" and not has_hashes
 
 
-def with_stored_readers(recipe: Recipe, samples: Sequence[TableRecord]) -> Recipe:
+def with_stored_readers(recipe: ScoreSettings, samples: Sequence[TableRecord]) -> ScoreSettings:
     """Return a recipe with what its split, its drops and the existing mixtures need of its scores.
 
     Otherwise, its own runs and those of a mixture would each compute the tables again.
@@ -56,11 +58,11 @@ def with_stored_readers(recipe: Recipe, samples: Sequence[TableRecord]) -> Recip
     names = (name for name in storage.names(Tables.HELD_OUT) if name.startswith(MIXTURE_PREFIX))
     splits = (load_record(storage, Tables.HELD_OUT.of(name)) for name in names)
     if any(split and Tables.DECISIONS.of(recipe.dataset) in split.inputs for split in splits):
-        return replace(recipe, duplicates=replace(recipe.duplicates, gate=ALL_GATE))
+        return copy.replace(recipe, duplicates=replace(recipe.duplicates, gate=ALL_GATE))
     return recipe
 
 
-def _compares_images(recipe: Recipe, samples: Sequence[TableRecord]) -> bool:
+def _compares_images(recipe: ScoreSettings, samples: Sequence[TableRecord]) -> bool:
     """Return whether a dataset has a split or drops, or has needed the hashes before."""
     if recipe.hold_out or (samples[0].row_filter.amended_for and list_drops(recipe)):
         return True
@@ -69,7 +71,7 @@ def _compares_images(recipe: Recipe, samples: Sequence[TableRecord]) -> bool:
     return any(parse_table(table).group == IMAGE_HASHES.name for table in tables)
 
 
-def gate_sql(recipe: Recipe, source: Source, group: ScoreGroup | None) -> str | None:
+def gate_sql(recipe: ScoreSettings, source: Source, group: ScoreGroup | None) -> str | None:
     """Return the SQL condition for the samples that a group scores, or None for all of them.
 
     Without a ``group``, this is for the table that only hashes the samples. The recipe's rules must
@@ -86,13 +88,13 @@ def gate_sql(recipe: Recipe, source: Source, group: ScoreGroup | None) -> str | 
     return stated or may_be_kept
 
 
-def _identifies_images(recipe: Recipe, group: ScoreGroup | None) -> bool:
+def _identifies_images(recipe: ScoreSettings, group: ScoreGroup | None) -> bool:
     """Return whether a group has the hashes by which copies are found, or precedes such a group."""
     position = recipe.scores.index(group) if group else 0
     return position == 0 or any("phash" in item.names for item in score_schemas(recipe)[position:])
 
 
-def skipping_rules(recipe: Recipe, group: ScoreGroup | None) -> tuple[Rule, ...]:
+def skipping_rules(recipe: ScoreSettings, group: ScoreGroup | None) -> tuple[Rule, ...]:
     """Return the rules whose rejected samples no reader of a group's table asks for."""
     position = recipe.scores.index(group) if group else 0
     if position <= _find_last_compared(recipe) and _needs_rejected_samples(recipe):
@@ -103,7 +105,7 @@ def skipping_rules(recipe: Recipe, group: ScoreGroup | None) -> tuple[Rule, ...]
     return known_rules(recipe, rule_columns(*score_schemas(recipe)[:position]).names)
 
 
-def known_rules(recipe: Recipe, columns: Iterable[str]) -> tuple[Rule, ...]:
+def known_rules(recipe: ScoreSettings, columns: Iterable[str]) -> tuple[Rule, ...]:
     """Return the rules before the first one that needs another column, or other samples.
 
     A later rule would change a sample's reason, or the rows that a `top` rule ranks.
@@ -113,7 +115,7 @@ def known_rules(recipe: Recipe, columns: Iterable[str]) -> tuple[Rule, ...]:
     return tuple(takewhile(lambda rule: rule.keep is not None and rule.columns <= known, rules))
 
 
-def _needs_rejected_samples(recipe: Recipe) -> bool:
+def _needs_rejected_samples(recipe: ScoreSettings) -> bool:
     """Return whether the validation split or the duplicates ask for all samples."""
     # Another dataset or an earlier run may have kept them, and their copies must get the same role.
     if recipe.hold_out:
@@ -126,7 +128,7 @@ def _needs_rejected_samples(recipe: Recipe) -> bool:
     return duplicates.gate == ALL_GATE or duplicates.prefers_source or counts_copies
 
 
-def _find_last_compared(recipe: Recipe) -> int:
+def _find_last_compared(recipe: ScoreSettings) -> int:
     """Return the position of the last group that duplicates compare. The first one has `sha256`."""
     compared = recipe.duplicates.compared_columns if recipe.duplicates else set()
     schemas = enumerate(score_schemas(recipe))

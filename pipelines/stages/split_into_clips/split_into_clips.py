@@ -1,15 +1,25 @@
 """The stage `split_into_clips`: cut videos where the scene changes."""
 
+from typing import Protocol
+
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.videos import Clips
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.index_sources.overrides import apply_overrides
+from nextscale.pipelines.stages.settings import IndexSettings
 from nextscale.pipelines.stages.split_into_clips.clip_samples import clip_phase
 from nextscale.pipelines.stages.split_into_clips.shots import cut_phase, duration_phase, shot_phase
 
 
+class ClipSettings(IndexSettings, Protocol):
+    """The settings of `split_into_clips`."""
+
+    @property
+    def clips(self) -> Clips: ...
+
+
 def split_into_clips(
-    run: Run[VideoRecipe], videos: tuple[TableRecord, ...]
+    run: Run[ClipSettings], videos: tuple[TableRecord, ...]
 ) -> tuple[TableRecord, ...]:
     """Return each source's table of clips. Without `clips.shots`, each video is one clip."""
     shots = run.recipe.clips.shots

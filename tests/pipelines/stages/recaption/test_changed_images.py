@@ -5,6 +5,7 @@ import io
 import json
 import sys
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -22,6 +23,24 @@ TRANSFORMS = """
 def cover(image, width, key):
     if key != "2.png":
         image[: width // 2] = 255
+    return image
+"""
+ASKING_TRANSFORM = """
+import io
+
+import pyarrow as pa
+from PIL import Image
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.vlm.judge import Judge
+
+def cover_if_judged(image, text, **settings):
+    file = io.BytesIO()
+    Image.fromarray(image).save(file, "PNG")
+    batch = pa.table({"bytes": [file.getvalue()], "error": pa.nulls(1, ERROR_TYPE)})
+    judged = Judge(prompt="quality (1 to 5): Is it good?", **settings)(Probe()(batch))
+    image[: 8 * int(judged["quality"][0].as_py())] = 255
     return image
 """
 
@@ -154,3 +173,17 @@ def test_a_ray_dataset_blurs_for_its_captioner_and_refuses_a_mistyped_field(plac
     assert not count_sharp([Image.open(io.BytesIO(document["segments"][-1]["image"]))])
     with pytest.raises((ConfigError, ray.exceptions.RayTaskError), match="face_bboxes"):
         nextscale.build_image_documents(dataset, codes, blur_boxes="faces").materialize()
+
+
+def test_a_transform_that_asks_a_model_does_not_pay_again_for_new_documents(server):
+    settings, images = server
+    save_faces({0: [], 1: []})
+    Path("covers.py").write_text(ASKING_TRANSFORM)
+    transform = {"use": "covers:cover_if_judged", "reads": ["text"], "options": settings}
+    for jpeg_quality in (95, 60):
+        images.clear()
+        documents = {"level": 64, "transforms": [transform], "jpeg_quality": jpeg_quality}
+        save_recipe("pool", documents=documents)
+        with mock.patch("nextscale.pipelines.stages.build_documents.images.try_transforms"):
+            command("curate", "pool.yaml", "--yes")  # A trial asks without the stored answers.
+        assert len(images) == (2 if jpeg_quality == 95 else 0)
