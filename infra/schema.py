@@ -45,6 +45,9 @@ REPEATED_KEY = "repeated_key"
 FORGOTTEN = "forgotten"
 """The error type and rejection reason of a row that a takedown (`nextscale forget`) excludes."""
 
+UNCERTAIN_COPY = "uncertain_copy"
+"""The reason for holding a sample that may be a copy of a removed, dropped or validation image."""
+
 NO_CLIP = "no_clip"
 """The error type of a video that consists only of short shots and transitions."""
 
@@ -82,7 +85,7 @@ ROUTED_STYLE = "routed_style"
 
 LEFT_OUT = (NOT_IN_SUBSET, OTHER_SPLIT)
 """Types of errors that hide an intact sample of a source."""
-REJECTIONS = (FORGOTTEN, *LEFT_OUT, NO_CLIP, COORDINATES_LOST, *PACK_LIMITS)
+REJECTIONS = (FORGOTTEN, UNCERTAIN_COPY, *LEFT_OUT, NO_CLIP, COORDINATES_LOST, *PACK_LIMITS)
 """Types of errors that reject a row for its content; a retry would not change them."""
 
 # A decoded image (RGB, uint8, row-major). It is passed between operators, and never stored.
@@ -243,7 +246,13 @@ CONTENT_HASHES = column(
 )
 """A list of `Content` in the first table of scores, which every source has."""
 
+IMAGE_HASHES = "image_hashes"
+"""The score group, and its column, with the hashes of all images of a sample in any modality."""
+IMAGE_THUMBNAILS = "image_thumbnails"
+"""The column with a tiny thumbnail for each entry of `IMAGE_HASHES`."""
+
 SIGNATURES = (
+    IMAGE_THUMBNAILS,
     "embedding",
     "embeddings",
     "tiny_thumbnail",

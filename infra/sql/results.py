@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from nextscale.infra.schema import (
     CONTENT_HASHES,
+    IMAGE_HASHES,
     PACK_LIMITS,
     REJECTIONS,
     SIGNATURES,
@@ -31,7 +32,7 @@ COLUMNS = frozenset(
     "num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
-NOT_SCORES = (CONTENT_HASHES.name, SOURCE_TEXT_SCORES, *SIGNATURES)
+NOT_SCORES = (CONTENT_HASHES.name, IMAGE_HASHES, SOURCE_TEXT_SCORES, *SIGNATURES)
 """Columns of score groups that only serve to compare samples or to choose their captions."""
 ERROR_REASON = "error.stage || ':' || error.type"
 """SQL for the reason that the column ``error`` gives, or null."""

@@ -38,6 +38,7 @@ class AzureContainer:
             raise credentials_error(AZURE, summarize_error(error)) from None
         # The SDK would wait 15 s before its first retry. adlfs has no option for this.
         service._config.retry_policy.total_retries = 0
+        self._service = service
         self._container = service.get_container_client(name.partition("@")[0])
         self.host: str = service.primary_hostname
 
@@ -51,6 +52,12 @@ class AzureContainer:
         status = getattr(error, "status_code", None) or NO_ANSWER
         # If the connection breaks within the body, the status still reports success.
         return status if status >= HTTPStatus.BAD_REQUEST else NO_ANSWER
+
+    async def keeps_deleted_files(self, key: str) -> bool:
+        # Only a file shows whether its account has versioning.
+        blob = await self._container.get_blob_client(key).get_blob_properties()
+        policy = (await self._service.get_service_properties())["delete_retention_policy"]
+        return bool(blob.version_id or (policy and policy.enabled))
 
     async def stat(self, key: str) -> Entry:
         return _to_entry(await self._container.get_blob_client(key).get_blob_properties())

@@ -43,6 +43,9 @@ class Bucket(Protocol):
     def status_of(self, error: Exception) -> int | None:
         """Return the HTTP status for an error, `NO_ANSWER`, or None for a bug."""
 
+    async def keeps_deleted_files(self, key: str) -> bool:
+        """Return whether versioning or soft delete is on. ``key`` names any existing file."""
+
     async def stat(self, key: str) -> Entry:
         """Return the metadata of a file."""
 
@@ -262,6 +265,11 @@ class CloudClient(AsyncFileSystem):
         for start in range(0, size, CHUNK_BYTES):
             chunk = file.read(CHUNK_BYTES)
             await self._send(path, bucket.write_chunk, key, upload, chunk, start, size)
+
+    def keeps_deleted_files(self, path: str) -> bool:
+        """Return whether the bucket of an existing file has versioning or soft delete."""
+        bucket, key = self._locate(path)
+        return bool(sync(self.loop, self._send, path, bucket.keeps_deleted_files, key))
 
     def replace_if_unchanged(self, path: str, data: bytes, info: Entry) -> None:
         """Replace a small file, or raise OSError if it has changed since ``info`` was requested."""

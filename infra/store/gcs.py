@@ -93,6 +93,11 @@ class GoogleBucket:
             return HTTPStatus.UNAUTHORIZED
         return None
 
+    async def keeps_deleted_files(self, key: str) -> bool:
+        bucket = await self._driver._call("GET", "b/{}", self._name, json_out=True)
+        retention_s = bucket.get("softDeletePolicy", {}).get("retentionDurationSeconds", 0)
+        return bool(int(retention_s) or bucket.get("versioning", {}).get("enabled"))
+
     async def stat(self, key: str) -> Entry:
         item = await self._driver._call("GET", "b/{}/o/{}", self._name, key, json_out=True)
         return _to_entry(item)

@@ -21,12 +21,19 @@ class Version(NamedTuple):
 
 
 def describe_kept_versions(storage: Storage) -> str:
-    """Return a warning if this module cannot delete the store's versions, and otherwise ""."""
-    if storage.is_local or provider_of(storage.root) is S3:
+    """Return a warning if a store may keep versions that this module cannot delete, or else ""."""
+    if provider_of(storage.root) in (None, S3):
         return ""
+    file = next((path for path, _, _ in storage.find(is_deep=False)), None)
+    try:
+        if file and not storage.fs.keeps_deleted_files(storage.path(file)):
+            return ""
+        doubt = ""
+    except OSError:
+        doubt = ", and allow reading these settings"
     return (
         f"`forget` cannot delete what versioning or soft delete keeps of {storage.root}: turn "
-        "both off, and delete the earlier versions yourself or let them expire"
+        f"both off{doubt}, and delete the earlier versions yourself or let them expire"
     )
 
 

@@ -48,14 +48,18 @@ HELD_OUT = make_schema(
         "role",
         pa.string(),
         "",
-        "`validation`, or `related` for a sample that is related to a validation sample.",
+        "`validation`, `related` for a sample that is related to a validation sample, or "
+        "`uncertain_copy` for one that may show its image.",
     ),
+    column("resembles", pa.string(), "", "The validation sample that an uncertain copy resembles."),
 )
 DROPPED = make_schema(
     column(
         "entry", pa.string(), "", "The number of the row. A sample may have shown several files."
     ),
-    column("sample_id", pa.string(), "", "The id of a dropped sample, or of a copy of one."),
+    column("sample_id", pa.string(), "", "The id of a sample with an override, or of a copy."),
+    column("reason", pa.string(), "", "For a copy, `override` or `uncertain_copy`."),
+    column("resembles", pa.string(), "", "For a copy, the id of the dropped sample."),
     column(
         "name_hash",
         pa.string(),
@@ -65,7 +69,11 @@ DROPPED = make_schema(
     column("content_hash", pa.string(), "", "The hash of what the sample has contained."),
     column("start_s", pa.float64(), "seconds", "The start of a clip in its video."),
     column("end_s", pa.float64(), "seconds", "The end of a clip in its video."),
-    column("phash", pa.uint64(), "bits", "The perceptual hash of an image or a clip."),
+    column("length", pa.int64(), "bytes", "The size of its file, if the source lists it."),
+    column("caption_hash", pa.string(), "", "A hash of the caption, if only one row is meant."),
+    column("image", pa.string(), "", "The hash of one of the images of a dropped sample."),
+    column("position", pa.int32(), "", "The place of this image in the sample."),
+    column("phash", pa.uint64(), "bits", "The perceptual hash of the image or clip."),
     column("appearance", pa.binary(), "", "Its `tiny_thumbnail` or its `frame_changes`."),
 )
 DUPLICATES = make_schema(

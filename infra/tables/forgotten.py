@@ -2,27 +2,29 @@
 
 ``forgotten/<name>.json`` contains salted hashes of their ids and of their content, from which
 neither can be read. All files have the same salt, so that a value is hashed once for any number of
-requests. ``images`` has the perceptual hashes of removed images, with 8 bytes each. They cannot be
-salted, because copies only have similar hashes.
+requests. ``images`` has a `RemovedImage` for each removed image. These cannot be salted, because
+copies are only similar. ``reread`` has the salted ids of samples that may show such an image, and
+that the next run must therefore read again.
 
 Indexing replaces a listed row by a *tombstone*, which contains nothing of the sample but lets the
-funnel count it. A file with a new name is only recognised when it is downloaded or first read.
+funnel count it. The list has the sizes of removed files, by which it finds them under new names.
 """
 
 import hashlib
 import math
 import re
 import secrets
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import FORGOTTEN, SAMPLES, Content, digest, sample_id
+from nextscale.infra.schema import FORGOTTEN, SAMPLES, UNCERTAIN_COPY, Content, digest, sample_id
 from nextscale.infra.store.storage import Storage
 
 FOLDER = "forgotten"
@@ -35,7 +37,14 @@ ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was remove
 SPAN_SUFFIX = "[#&]t=[0-9.,]+$"  # This pattern matches the times at the end of a clip's key.
 _MOMENT_S = 0.25  # A removed clip is listed at these intervals of its video.
 _BATCH_ROWS = 8_192
+_ANY_SIZE = "size/any"
 _MAX_MOMENTS = 57_600  # A table may state any span, so only its first four hours are compared.
+
+
+def hold_error(takedown: str) -> dict[str, str]:
+    """Return the error of a sample that may show an image which a takedown has removed."""
+    message = f"an image resembles one that {takedown} has removed. `keep` admits the sample"
+    return {"stage": ERROR["stage"], "type": UNCERTAIN_COPY, "message": message}
 
 
 def require_finished(storage: Storage) -> None:
@@ -44,17 +53,55 @@ def require_finished(storage: Storage) -> None:
         raise ConfigError(f"{storage.root}: {UNFINISHED}")
 
 
-def add(storage: Storage, values: Iterable[str], images: Iterable[str] = ()) -> None:
-    """Add salted hashes of sample ids and contents to the list, and perceptual hashes in hex.
+class RemovedImage(NamedTuple):
+    """What the list keeps of an image (see `operators.same_image`)."""
+
+    phash: int
+    colours: bytes = b""  # Its 4 x 4 colours, if they are known.
+    marks: Sequence[bytes] = ()  # A small patch of each known lookalike.
+
+    def __str__(self) -> str:
+        return " ".join(
+            [f"{self.phash:016x}", *(item.hex() for item in (self.colours, *self.marks))]
+        )
+
+    @classmethod
+    def parse(cls, text: str) -> "RemovedImage":
+        phash, _, rest = text.partition(" ")
+        colours, *marks = map(bytes.fromhex, rest.split(" "))
+        return cls(int(phash, 16), colours, marks)
+
+
+class RemovedImages(NamedTuple):
+    """The images of all takedowns."""
+
+    hashes: NDArray[np.uint64]
+    images: list[tuple[str, RemovedImage]]  # Each has the path of its takedown's file.
+
+
+def add(
+    storage: Storage, values: Iterable[str], images: Iterable[str] = (), reread: Iterable[str] = ()
+) -> str:
+    """Add a takedown to the list, and return the path of its file.
 
     The caller must hold `leases.lock_workspace`.
+
+    Args:
+        storage: The workspace.
+        values: Sample ids and contents, of which salted hashes are stored.
+        images: The text of each `RemovedImage`.
+        reread: The ids of the samples that must be compared with the list again.
     """
     existing_salt = next(iter(_hashes(storage)), None)
     salt = existing_salt or secrets.token_hex(16)
-    hashes = sorted(_hash(salt, value) for value in values)
-    images = sorted(images)
-    content = {"salt": salt, "hashes": hashes, "images": images}
-    storage.write_json(f"{FOLDER}/{digest(salt, *hashes, *images)}.json", content)
+    lists = {
+        "hashes": sorted(_hash(salt, value) for value in values),
+        "images": sorted(images),
+        "reread": sorted(_hash(salt, value) for value in reread),
+    }
+    path = f"{FOLDER}/{digest(salt, *(item for items in lists.values() for item in items))}.json"
+    storage.write_json(path, {"salt": salt, **lists})
+    return path
 
 
 def entry_to_allow(content_hash: str) -> str:
@@ -62,15 +109,64 @@ def entry_to_allow(content_hash: str) -> str:
     return f"{content_hash}/other-image"
 
 
-def list_image_hashes(storage: Storage) -> NDArray[np.uint64]:
-    """Return the perceptual hashes of the removed images."""
+def is_other_image(storage: Storage, takedown: str, content_hash: str) -> bool:
+    """Return whether the takedown with a path has found that a file has none of its images."""
+    salt, hashes = _read_takedown(storage, takedown)
+    return _hash(salt, entry_to_allow(content_hash)) in hashes
+
+
+@lru_cache(maxsize=64)
+def _read_takedown(storage: Storage, path: str) -> tuple[str, frozenset[str]]:
+    content = storage.read_json(path)
+    return content["salt"], frozenset(content["hashes"])
+
+
+def list_images(storage: Storage) -> RemovedImages:
+    """Return what the list keeps of the removed images."""
     return _read_images(storage, tuple(storage.names(FOLDER)))
 
 
 @lru_cache(maxsize=4)
-def _read_images(storage: Storage, names: tuple[str, ...]) -> NDArray[np.uint64]:
-    lists = (storage.read_json(f"{FOLDER}/{name}").get("images", ()) for name in names)
-    return np.array([int(value, 16) for values in lists for value in values], np.uint64)
+def _read_images(storage: Storage, names: tuple[str, ...]) -> RemovedImages:
+    images = [
+        (path, RemovedImage.parse(text))
+        for path in (f"{FOLDER}/{name}" for name in names)
+        for text in storage.read_json(path).get("images", ())
+    ]
+    return RemovedImages(np.array([image.phash for _, image in images], np.uint64), images)
+
+
+def count_rereads(storage: Storage, ids: Iterable[str]) -> list[int]:
+    """Return for each sample how many takedowns have asked to read it again."""
+    counts_by_salt = _read_rereads(storage, tuple(storage.names(FOLDER))).items()
+    return [sum(counts[_hash(salt, id_)] for salt, counts in counts_by_salt) for id_ in ids]
+
+
+def count_all_rereads(storage: Storage) -> int:
+    """Return the sum of `count_rereads` over all samples."""
+    counts_by_salt = _read_rereads(storage, tuple(storage.names(FOLDER)))
+    return sum(counts.total() for counts in counts_by_salt.values())
+
+
+@lru_cache(maxsize=4)
+def _read_rereads(storage: Storage, names: tuple[str, ...]) -> dict[str, Counter[str]]:
+    counts: dict[str, Counter[str]] = {}
+    for content in (storage.read_json(f"{FOLDER}/{name}") for name in names):
+        if content.get("reread"):
+            counts.setdefault(content["salt"], Counter()).update(content["reread"])
+    return counts
+
+
+def entries_for_size(size_bytes: int | None) -> list[str]:
+    """Return the values for the list by which `may_be_listed` selects a file of this size."""
+    return [_ANY_SIZE, f"size/{size_bytes}"]
+
+
+def may_be_listed(storage: Storage, sizes: Iterable[int | None]) -> list[bool]:
+    """Return for each size in bytes, or None, whether such a file may be a removed one."""
+    entries = [f"size/{size}" if size else _ANY_SIZE for size in sizes]
+    listed = find(storage, set(entries))
+    return [entry in listed for entry in entries]
 
 
 def entries_to_block(content: Content) -> list[str]:
@@ -179,8 +275,19 @@ def _tombstone_keys(
     return keys
 
 
-def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
-    """Replace each sample on the takedown list by an anonymous row, and keep the row order."""
+def hide_name(storage: Storage, id_: str) -> str:
+    """Return the key of the tombstone for a sample. The workspace must have a takedown list."""
+    # There is normally one salt. With several, `min` makes the choice reproducible.
+    return TOMBSTONE + _hash(min(_hashes(storage)), id_)
+
+
+def replace_by_tombstones(
+    storage: Storage, samples: pa.Table, returned: Iterable[int] = ()
+) -> pa.Table:
+    """Replace each sample on the takedown list by an anonymous row, and keep the row order.
+
+    ``returned`` are the numbers of further rows, whose media are on the list.
+    """
     hashes_by_salt = _hashes(storage)
     if not hashes_by_salt:
         return samples
@@ -189,6 +296,8 @@ def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
     contents = (_indexed_contents(row) for row in _iterate_rows(samples.select(names)))
     # The listing of a folder has already replaced the keys of removed files.
     is_tombstone = [key.startswith(TOMBSTONE) for key in samples["key"].to_pylist()]
+    for position in returned:
+        is_tombstone[position] = True
     positions = np.flatnonzero(np.logical_or(are_listed(storage, contents), is_tombstone))
 
     erased_columns = dict.fromkeys(set(SAMPLES.names) - {"source", "media"})

@@ -4,7 +4,8 @@ Exports and packs may contain a sample long after its file was renamed or delete
 edited, or its scores were hidden or replaced. Before an old file of a table is deleted, its rows
 that the table no longer has are therefore copied to ``<table>/_former``, without their large
 columns. `nextscale workspace gc` deletes these *former rows* once nothing else contains their
-sample.
+sample. They keep the thumbnails that the table no longer has, which still tell the copies of an
+image from its lookalikes.
 """
 
 from collections.abc import Collection, Iterable
@@ -13,7 +14,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import SIGNATURES
+from nextscale.infra.schema import IMAGE_THUMBNAILS, SIGNATURES
 from nextscale.infra.store.part_files import PARTS, SUFFIX, encode
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.names import Tables, Trait, parse_table
@@ -22,7 +23,8 @@ from nextscale.infra.tables.records import load_record
 FORMER = "_former"
 POSITIONS = ("table_row", "offset")
 """These columns of `samples` change whenever an earlier row of the source is deleted."""
-_LEFT_OUT = (*SIGNATURES, "downloads")
+_THUMBNAILS = ("tiny_thumbnail", "frame_changes", IMAGE_THUMBNAILS)
+_LEFT_OUT = {*SIGNATURES, "downloads"} - {*_THUMBNAILS}
 _FILE_ROWS = 100_000
 
 
@@ -56,18 +58,25 @@ def save_former_rows(
             new = _read_small_columns(storage, successor) if successor else old.slice(0, 0)
             con.register("old_rows", old)
             con.register("new_rows", new)
-            write_former_rows(con, storage, table, select_former(con, "old_rows", "new_rows"))
+            rows = select_former(con, "old_rows", "new_rows")
+            # New settings change all rows, but hardly any thumbnail.
+            for name in {*_THUMBNAILS} & {*old.column_names} & {*new.column_names}:
+                is_present = f"(sample_id, {name}) IN (SELECT (sample_id, {name}) FROM new_rows)"
+                rows = f"SELECT * REPLACE (if({is_present}, NULL, {name}) AS {name}) FROM ({rows})"
+            write_former_rows(con, storage, table, rows)
 
 
 def select_former(con: duckdb.DuckDBPyConnection, old: str, new: str) -> str:
     """Return a query for the rows of the SQL table ``old`` that the table ``new`` does not have."""
     old_columns = con.sql(f"FROM {old} LIMIT 0").to_arrow_table().schema
     new_columns = con.sql(f"FROM {new} LIMIT 0").to_arrow_table().schema
-    if any(column not in list(new_columns) for column in old_columns):
-        return f"FROM {old}"
-    names = (f'"{name}"' for name in old_columns.names if name not in POSITIONS)
-    is_equal = " AND ".join(f"old.{name} IS NOT DISTINCT FROM new.{name}" for name in names)
-    return f"FROM {old} AS old ANTI JOIN {new} AS new ON {is_equal}"
+    rows = f"FROM {old}"
+    if all(column in list(new_columns) for column in old_columns):
+        skipped = (*POSITIONS, *_THUMBNAILS)
+        names = (f'"{name}"' for name in old_columns.names if name not in skipped)
+        is_equal = " AND ".join(f"old.{name} IS NOT DISTINCT FROM new.{name}" for name in names)
+        rows = f"FROM {old} AS old ANTI JOIN {new} AS new ON {is_equal}"
+    return rows
 
 
 def write_former_rows(

@@ -21,6 +21,7 @@ from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.sequence.segments import stored_input_codes
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.held_out import read_held_out
+from nextscale.infra.tables.image_logs import register_logs
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.lab.diffusion.decoder import nextscale_weights
@@ -64,6 +65,7 @@ def train_diffusion(recipe: TrainDecoder) -> None:
         # This raises if the images are too small, which would else show after the first stage.
         rng = np.random.default_rng(recipe.seed)
         images.draw(rng, rng, factor=2)
+    register_logs([dataset.storage.path(tokens.table)], recipe.folder)
     train_decoder(recipe, tokenizer, images.draw, tokens.version)
 
 

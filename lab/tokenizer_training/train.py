@@ -24,6 +24,7 @@ import torch
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.weight_files import hash_network
+from nextscale.infra.tables.image_logs import register_logs
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.infra.training.log import TrainingLog
@@ -72,6 +73,8 @@ def train_tokenizer(
             perceptual = load_perceptual(settings, ranks.device) if settings.weight else None
             training, held_out = _open_datasets(recipe, ranks, log)
         stack.enter_context(lock_folder(recipe.folder, ranks))
+        if ranks.is_first:
+            register_logs(recipe.documents, recipe.folder)
 
         weight_hashes = {"teacher": hash_network(teacher), "perceptual": hash_network(perceptual)}
         stage_losses = StageLosses(tokenizer, recipe.learning, teacher, ranks, perceptual)

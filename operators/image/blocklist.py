@@ -168,10 +168,14 @@ class Matcher:
                 kind = self.match_url(value)
                 if kind:
                     return kind
-            is_hash = name in ("md5", "sha256") and re.fullmatch("[0-9a-fA-F]{32,64}", value)
-            if is_hash and self._is_listed(name, value):
+            if name in ("md5", "sha256") and self.match_hash(name, value):
                 return name
         return None
+
+    def match_hash(self, kind: str, value: str) -> str | None:
+        """Return the ``kind``, "md5" or "sha256", if such a list has a hash, or else None."""
+        is_hash = re.fullmatch("[0-9a-fA-F]{32,64}", value)
+        return kind if is_hash and self._is_listed(kind, value) else None
 
     def _is_listed(self, kind: str, entry: str) -> bool:
         """Return whether any list of this kind contains the domain, URL or exact hash."""

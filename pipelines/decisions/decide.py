@@ -32,7 +32,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import xxhash
 
-from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, NO_CLIP, OVERRIDE, digest
+from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, NO_CLIP, OVERRIDE, UNCERTAIN_COPY, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
@@ -531,17 +531,14 @@ def decisions_sql(storage: Storage, decision: Decision, failures: list[str]) -> 
     parts = decision.parts
     base = scores_and_topic_sql(storage, parts)
     is_dropped = has_override_sql(storage, parts, "drop")
-    is_copy = "false"
+    copies = "SELECT '' AS sample_id, '' AS _copy_reason WHERE false"
     if decision.dropped and decision.dropped.parts:
-        copies = f"SELECT sample_id FROM {scan(storage, decision.dropped)} WHERE name_hash IS NULL"
-        is_copy = f"sample_id IN ({copies})"
-    base = f"SELECT *, ({is_dropped}) AS _is_dropped, ({is_copy}) AS _is_copy FROM ({base})"
+        rows = f"{scan(storage, decision.dropped)} WHERE name_hash IS NULL"
+        copies = f"SELECT sample_id, reason AS _copy_reason FROM {rows}"
+    base = f"FROM ({base}) LEFT JOIN ({copies}) USING (sample_id)"
+    base = f"SELECT *, ({is_dropped}) AS _is_dropped FROM ({base})"
     # A rule may keep a copy from being read and recognised, so the rules come before that reason.
-    reasons = [
-        f"if(_is_dropped, '{OVERRIDE}', NULL)",
-        *failures,
-        f"if(_is_copy, '{OVERRIDE}', NULL)",
-    ]
+    reasons = [f"if(_is_dropped, '{OVERRIDE}', NULL)", *failures, "_copy_reason"]
     failed = f"list_filter([{', '.join(reasons)}]::VARCHAR[], lambda x: x IS NOT NULL)"
     # A sample that a person keeps in its dataset does not belong to every selection.
     own_failures = failures[len(config.rules) :]
@@ -558,13 +555,14 @@ def decisions_sql(storage: Storage, decision: Decision, failures: list[str]) -> 
         dropped = f"if(is_counted, {dropped}, '{TOO_SMALL}')"
 
     # Some samples have an error so that nothing reads them, but they count as rejected.
+    hidden = (FORGOTTEN, UNCERTAIN_COPY, *LEFT_OUT)
     return f"""
         SELECT sample_id,
-          CASE WHEN error.type IN {(FORGOTTEN, *LEFT_OUT, NO_CLIP)} THEN 'rejected'
+          CASE WHEN error.type IN {(*hidden, NO_CLIP)} THEN 'rejected'
                WHEN error IS NOT NULL THEN 'failed'
                WHEN is_rescued OR is_waived THEN 'kept'
                WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
-          CASE WHEN error.type IN {(FORGOTTEN, *LEFT_OUT)} THEN error.type
+          CASE WHEN error.type IN {hidden} THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type
                WHEN is_rescued AND (uses <= 1 OR NOT is_waived) THEN '{OVERRIDE}'
                WHEN is_waived THEN '{WAIVED}'

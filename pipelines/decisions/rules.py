@@ -18,7 +18,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, OVERRIDE
+from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, OVERRIDE, UNCERTAIN_COPY
 from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.operators.operator import NamedOperator
 from nextscale.pipelines.decisions.values import columns_of, unread_sql, value_sql, walk
@@ -64,7 +64,7 @@ class Rule:
     within: str | None = None
 
     def __post_init__(self) -> None:
-        reserved = ("balance", FORGOTTEN, *LEFT_OUT, OVERRIDE)
+        reserved = ("balance", FORGOTTEN, UNCERTAIN_COPY, *LEFT_OUT, OVERRIDE)
         if not self.name or ":" in self.name or self.name in reserved:
             raise ConfigError(
                 f"rule name {self.name!r}: use text without `:`, except {', '.join(reserved)}"

@@ -165,6 +165,9 @@ class Edits(Modality):
             for row in rows.select(self.loaded.names).to_pylist()
         ]
 
+    def list_shown_images(self, source: Source, rows: pa.Table) -> list[list[bytes | None]]:
+        return [files[:-1] for files in self.list_image_files(source, rows)]
+
     def sample_key(self, source: Source, value: str, row: Row) -> str:
         """Return a record's key ``value``, with the turn number for all edits after the first."""
         number = row.get("number_in_record", 1)

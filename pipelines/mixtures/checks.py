@@ -11,7 +11,6 @@ from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.checks.columns import check_scores
-from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import check_rule
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.mixtures.chat_tokens import chat_recipe
@@ -26,7 +25,6 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.training import train_config
 from nextscale.pipelines.run import check
 from nextscale.pipelines.stages.pack.noise_variants import IMAGE_METADATA, SHARED
-from nextscale.pipelines.stages.score.gates import with_image_hashes
 
 
 def check_mixture(
@@ -95,21 +93,7 @@ def _ask_for_copies(mixture: Mixture, recipes: Sequence[Recipe], recipe: Recipe)
     finished = [dataset_of(storage, item.tokens) for item in mixture.components if item.tokens]
     has_split = any(other.hold_out for other in recipes)
     has_split |= any(load_record(storage, Tables.HELD_OUT.of(dataset)) for dataset in finished)
-    if not has_split and not mixture.exclude:
-        return recipe
-    if not recipe.scores and with_image_hashes(recipe) is not recipe:
-        raise ConfigError(
-            f"dataset {recipe.dataset} has no scores, so the mixture cannot find its copies of "
-            "held-out or excluded images: add a score group with `perceptual_hash`"
-        )
-    recipe = with_image_hashes(recipe)
-    duplicates = recipe.duplicates
-    if duplicates is None or duplicates.condition:
-        return recipe
-    # Images and clips are compared directly. Texts are only related by their groups of duplicates.
-    if duplicates.gate is None or not duplicates.perceptual:
-        return replace(recipe, duplicates=replace(duplicates, gate=ALL_GATE))
-    return recipe
+    return replace(recipe, is_compared=True) if has_split or mixture.exclude else recipe
 
 
 def _check_compatible(recipes: Mapping[str, Recipe]) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
+from nextscale.infra.schema import UNCERTAIN_COPY
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
@@ -63,9 +64,11 @@ def count_removals(
         steps += [(has_sample(record, "repeats = 0"), "'rules'") for record in component.decisions]
     for record in component.held_out:
         steps.append((has_sample(record, "role = 'related'"), "'related to held out'"))
+        steps.append((has_sample(record, f"role = '{UNCERTAIN_COPY}'"), f"'{UNCERTAIN_COPY}'"))
     steps += [(has_sample(record, "true"), "'held out'") for record in component.held_out]
     if exclude:
-        steps.append((f"doc_id IN (FROM {USED})", "'used before'"))
+        steps.append((f"doc_id IN (SELECT doc_id FROM {USED} WHERE is_copy)", "'used before'"))
+        steps.append((f"doc_id IN (SELECT doc_id FROM {USED})", f"'{UNCERTAIN_COPY}'"))
     steps += [
         # `is_packed` is false if the plan rejects a document, and null if it does not list it.
         ("NOT is_packed", "reason"),
@@ -113,8 +116,9 @@ def _count_untokenized_sql(storage: Storage, component: PackComponent) -> str:
     tokenized = f"SELECT unnest(sample_ids) AS sample_id FROM {scan(storage, component.tokens)}"
     step = "'not needed'"
     for record in component.held_out:
-        related = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'related'"
-        step = f"if(sample_id IN ({related}), 'related to held out', {step})"
+        for role, name in (("related", "related to held out"), (UNCERTAIN_COPY, UNCERTAIN_COPY)):
+            related = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = '{role}'"
+            step = f"if(sample_id IN ({related}), '{name}', {step})"
     for record in component.where:
         kept = f"FROM ({kept}) LEFT JOIN {scan(storage, record)} USING (sample_id)"
         step = f"coalesce({_SELECTION_STEP}, {step})"

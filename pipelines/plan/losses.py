@@ -13,7 +13,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN
+from nextscale.infra.schema import FORGOTTEN, UNCERTAIN_COPY
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan, scan_files
 from nextscale.infra.sql.results import is_loss
@@ -183,14 +183,15 @@ def select_excluded(storage: Storage, record: TableRecord, *, needs_level: bool)
     With ``needs_level``, the output is for training at a level. It then lacks the small images.
     """
     if parse_table(record.table).kind == Tables.HELD_OUT:
-        return f"{_select_held_out(storage, record)} WHERE role = 'related'"
+        return f"{_select_held_out(storage, record)} WHERE role <> 'validation'"
     return _select_samples(
         storage, record, "error IS NOT NULL" if needs_level else is_loss("error")
     )
 
 
 def _select_held_out(storage: Storage, record: TableRecord) -> str:
-    return f"SELECT sample_id, 'hold_out' AS reason FROM {scan(storage, record)}"
+    reason = f"if(role = '{UNCERTAIN_COPY}', role, 'hold_out')"
+    return f"SELECT sample_id, {reason} AS reason FROM {scan(storage, record)}"
 
 
 def judge_packs(storage: Storage, table: PackTable) -> Verdicts:

@@ -66,7 +66,7 @@ from nextscale.pipelines.ray_data.forms import (
 )
 from nextscale.pipelines.ray_data.row_checks import RowCheck, check_errors, map_checks
 from nextscale.pipelines.ray_data.texts import find_caption_column, read_captions
-from nextscale.pipelines.sources.contents import is_removed_image
+from nextscale.pipelines.sources.contents import hold_uncertain
 from nextscale.pipelines.stages.inputs import as_texts
 
 if TYPE_CHECKING:
@@ -252,13 +252,13 @@ def _fail_forgotten(workspace: Storage, rows: pa.Table) -> pa.Table:
     for name, identify in (("sample_id", str), ("bytes", hash_file)):
         for row, value in enumerate(rows[name].to_pylist() if name in rows.column_names else ()):
             contents[row] += [Content(identify(value))] if value else []
-    are_forgotten = forgotten.are_listed(workspace, contents)
-    hashes = forgotten.list_image_hashes(workspace)
-    is_image = len(hashes) and "bytes" in rows.column_names
+    is_listed = forgotten.are_listed(workspace, contents)
+    found = [forgotten.ERROR if is_forgotten else None for is_forgotten in is_listed]
+    removed = forgotten.list_images(workspace)
+    is_image = removed.images and "bytes" in rows.column_names
     for row, file in enumerate(rows["bytes"].to_pylist() if is_image else ()):
-        are_forgotten[row] |= bool(file) and is_removed_image(workspace, file, hashes)
-    is_listed = pa.array(are_forgotten, pa.bool_())
-    errors = pc.if_else(is_listed, pa.scalar(forgotten.ERROR, ERROR_TYPE), rows["error"])
+        found[row] = found[row] or hold_uncertain(workspace, removed, [file])
+    errors = pc.coalesce(pa.array(found, ERROR_TYPE), rows["error"])
     return rows.set_column(rows.column_names.index("error"), "error", errors)
 
 

@@ -161,6 +161,7 @@ class Recipe:
     names_tokenizer: bool = derived(True)  # Whether the recipe names its `tokenizer`.
     # The level that the recipe states, if a mixture packs another level.
     own_level: int | None = derived(None)
+    is_compared: bool = derived(False)  # Whether a mixture's split or `exclude` needs its copies.
 
     def __post_init__(self) -> None:
         """Validate the recipe, and fill in the settings that follow from others."""

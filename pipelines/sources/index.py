@@ -30,6 +30,7 @@ from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, path_of
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.sources.contents import find_returned
 from nextscale.pipelines.sources.file_groups import (
     assign_parts,
     files_per_unit,
@@ -49,6 +50,7 @@ from nextscale.pipelines.sources.samples import (
     with_versions,
 )
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.stored_sources import READING, describe_reading
 
 logger = logging.getLogger(__name__)
 FOLDER_UNIT_FILES = 4096  # This many files of a folder are indexed together.
@@ -110,7 +112,9 @@ class IndexInput:
         table = pa.concat_tables(chunks)
         if self.source.modality.is_streamed:
             table = _hash_videos(self.source, table)
-        return forgotten.replace_by_tombstones(storage, table)
+        return forgotten.replace_by_tombstones(
+            storage, table, find_returned(storage, self.source, table)
+        )
 
     def _iterate_samples(self, files: pa.Table) -> Iterator[tuple[Row, int]]:
         """Yield each sample in the files, together with its file's row number in ``files``."""
@@ -137,6 +141,10 @@ class IndexPhase(Phase):
     """The phase that indexes a source. It first takes over an index that is in another table."""
 
     moved: TableRecord | None = None
+
+    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        record = super().reuse(storage, old)
+        return replace(record, metadata=record.metadata | {READING: self.metadata[READING]})
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         if self.moved is not None:
@@ -184,17 +192,43 @@ def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
 
 
 def _hide_forgotten_files(
-    storage: Storage, source: Source, entries: list[SourceEntry]
+    storage: Storage, source: Source, entries: list[SourceEntry], previous: TableRecord | None
 ) -> list[SourceEntry]:
     """Replace the entries of taken-down files by tombstones, so that their names are not stored."""
     ids = [sample_id(source.name, clip_key(entry.uri, source.video_stream)) for entry in entries]
     tombstones = forgotten.tombstone_keys(storage, ids)
+    is_likely = forgotten.may_be_listed(storage, (entry.size_bytes for entry in entries))
+    likely = [
+        entry
+        for entry, id_ in itertools.compress(zip(entries, ids, strict=True), is_likely)
+        if id_ not in tombstones
+    ]
+    for id_ in _find_returned_files(storage, source, likely, previous):
+        tombstones[id_] = forgotten.hide_name(storage, id_)
     safe_entries = []
     for id_, entry in zip(ids, entries, strict=True):
         if id_ in tombstones:
             entry = SourceEntry(tombstones[id_], sidecars=(), size_bytes=0, version="")
         safe_entries.append(entry)
     return sorted(safe_entries)
+
+
+def _find_returned_files(
+    storage: Storage, source: Source, entries: list[SourceEntry], previous: TableRecord | None
+) -> list[str]:
+    """Return the ids of those files of a folder that are removed files under new names."""
+    if not entries or source.modality.is_streamed:
+        return []
+    # The files that a previous run has listed with their names were read then.
+    unlisted = {(entry.uri, entry.version): entry for entry in entries}
+    for path in previous.metadata["files"] if previous else ():
+        listed = storage.read_table(path, ["uri", "version"]).to_pydict()
+        for file in zip(listed["uri"], listed["version"], strict=True):
+            unlisted.pop(file, None)
+    files = with_versions(listing_table(list(unlisted.values())), "")
+    rows = index_files(source, files) if unlisted else []
+    samples = pa.Table.from_pylist(list(rows), schema=BARE_SAMPLES)
+    return [samples["sample_id"][row].as_py() for row in find_returned(storage, source, samples)]
 
 
 def compact(storage: Storage, source: Source, table: str) -> None:
@@ -272,12 +306,12 @@ def index_phase(
             ``annotations`` then moves no sample to another part or id.
     """
     table = table or Tables.SAMPLES.of(source.name)
-    if source.kind == "folder" and forgotten.exist(storage):
-        entries = _hide_forgotten_files(storage, source, entries)
-
     previous = previous or stored_index(storage, source, table)
     if previous is not None and previous.metadata["kind"] != source.kind:
         previous = None
+    if source.kind == "folder" and forgotten.exist(storage):
+        entries = _hide_forgotten_files(storage, source, entries, previous)
+
     # `layout` counts how often `nextscale workspace compact` has regrouped the files into parts.
     layout = 0 if previous is None else previous.metadata["layout"]
     # `listings` are the paths of the parts' file lists. A path changes if the part's files change.
@@ -312,6 +346,7 @@ def index_phase(
         metadata={
             "path": source.storage.root,
             "kind": source.kind,
+            READING: describe_reading(source),
             "key_column": source.key_column,
             "files": listings,
             "num_files": len(entries),

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN, SAMPLES, SOURCE_TEXTS
+from nextscale.infra.schema import FORGOTTEN, SAMPLES, SOURCE_TEXTS, UNCERTAIN_COPY
 from nextscale.infra.tables import forgotten
 
 # The metadata fields that may name the author and the licence, in order of preference.
@@ -47,9 +47,13 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         error = "coalesce(s.error, if(b.error.stage = 'blocklist', b.error, NULL))"
         join += " LEFT JOIN scores_blocklist AS b ON b.sample_id = s.sample_id"
     if "decisions" in views:  # No page may show forgotten content that has a new name.
-        rejected = f"SELECT sample_id FROM decisions WHERE reason = '{FORGOTTEN}'"
-        error = f"if(s.sample_id IN ({rejected}), $forgotten, {error})"
-        parameters["forgotten"] = forgotten.ERROR
+        for reason in (FORGOTTEN, UNCERTAIN_COPY):
+            # The copies of dropped images fail a rule, and may be shown.
+            is_hidden = f"reason = '{reason}' AND len(failed_rules) = 0"
+            rejected = f"SELECT sample_id FROM decisions WHERE {is_hidden}"
+            error = f"if(s.sample_id IN ({rejected}), ${reason}, {error})"
+        parameters[FORGOTTEN] = forgotten.ERROR
+        parameters[UNCERTAIN_COPY] = forgotten.hold_error("a takedown")
 
     def first_of(keys: Sequence[str]) -> str:
         """Return SQL for the first of these metadata fields that exists, cut to 500 characters."""

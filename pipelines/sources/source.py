@@ -524,6 +524,10 @@ class Modality(ABC):
         """Return the encoded images of each loaded sample, with None for an unreadable one."""
         return [[data] for data in rows["bytes"].to_pylist()]
 
+    def list_shown_images(self, source: Source, rows: pa.Table) -> list[list[bytes | None]]:
+        """Return those of `list_image_files` that documents show, which masks are not."""
+        return self.list_image_files(source, rows)
+
     def list_files_in_content(self, source: Source, rows: pa.Table) -> Iterator[tuple[int, str]]:
         """Yield a row's number and a path for each file that its content names."""
         return iter(())

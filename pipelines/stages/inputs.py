@@ -22,15 +22,17 @@ from nextscale.infra.schema import (
     AMENDMENTS,
     CAPTIONS,
     CONTENT_HASHES,
+    IMAGE_HASHES,
     OVERRIDE,
     SAMPLES,
+    SIGNATURES,
     doc_id,
 )
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import TableRecord, group_by_source
-from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import is_left_out
@@ -40,16 +42,7 @@ from nextscale.pipelines.sources.parts import DatasetPart, slices_of
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 
-# Gates do not need these large score columns, so they are not read.
-_LARGE = (
-    CONTENT_HASHES.name,
-    EMBEDDING,
-    "embeddings",
-    "tiny_thumbnail",
-    "smooth_thumbnail",
-    "frame_changes",
-    "pair_thumbnails",
-)
+_LARGE = (CONTENT_HASHES.name, IMAGE_HASHES, *SIGNATURES)  # Gates do not read these score columns.
 _HASH_MULTIPLIER = np.uint64(31)  # Combines several row versions into one polynomial hash.
 
 
@@ -68,6 +61,7 @@ class SampleInput:
     # Whether `load` adds the content hashes, and rejects the content that a takedown has removed.
     hashes_contents: bool = False
     scores: tuple[str, ...] = ()  # The columns of `earlier` that the rows get too.
+    num_rereads: int = 0  # The result of `forgotten.count_all_rereads`, with `hashes_contents`.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -91,6 +85,8 @@ class SampleInput:
         versions += [record.parts[number].version for record in self.earlier]
         if self._locations_version:
             versions.append(self._locations_version)
+        if self.num_rereads:
+            versions.append(f"{self.num_rereads} rereads")
         return InputPart(part.origin, tuple(versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
@@ -102,6 +98,8 @@ class SampleInput:
             rows = rows.filter(pc.invert(is_left_out(rows)))
         # A row must be recomputed if its path may now resolve to another file.
         rows = _add_to_versions(rows, self._locations_version)
+        if self.hashes_contents and self.source.modality.image_names_in:
+            rows = _outdate_held(storage, rows)
         # Even without a gate, samples that failed in an earlier score table are dropped.
         if self.earlier or self.gate:
             passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
@@ -233,6 +231,20 @@ def _add_to_versions(rows: pa.Table, text: str) -> pa.Table:
         return rows
     versions = text_digests(f"{version}|{text}" for version in rows[FILE_VERSION].to_pylist())
     return rows.set_column(rows.column_names.index(FILE_VERSION), FILE_VERSION, versions)
+
+
+def _outdate_held(storage: Storage, rows: pa.Table) -> pa.Table:
+    """Change the versions of the rows that a takedown may hold, and of those that `keep` admits.
+
+    They are read again, but their operators only run if their error changes.
+    """
+    if not forgotten.list_images(storage).images:
+        return rows
+    ids = rows["sample_id"].to_pylist()
+    counts = np.array(forgotten.count_rereads(storage, ids), np.uint64)
+    is_kept = pc.equal(rows[OVERRIDE], "keep").fill_null(False).to_numpy()
+    versions = rows[FILE_VERSION].to_numpy() ^ (2 * counts + is_kept)
+    return rows.set_column(rows.column_names.index(FILE_VERSION), FILE_VERSION, pa.array(versions))
 
 
 def read_sample_rows(storage: Storage, samples: TableRecord, part: int) -> pa.Table:

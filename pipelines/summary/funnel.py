@@ -12,7 +12,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, NO_CLIP, OVERRIDE
+from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, NO_CLIP, OVERRIDE, UNCERTAIN_COPY
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
@@ -34,7 +34,7 @@ from nextscale.pipelines.summary.counts import (
 
 NOT_SAMPLES = ("frames ", "tokens ", "packs ")
 """Prefixes of funnel steps that do not count samples."""
-BEFORE_RULES = (FORGOTTEN, *LEFT_OUT, f"shots:{NO_CLIP}")
+BEFORE_RULES = (FORGOTTEN, UNCERTAIN_COPY, *LEFT_OUT, f"shots:{NO_CLIP}")
 """The reasons of rejected samples that have no scores, and reach no rule."""
 IS_SCORED = f"status <> 'failed' AND coalesce(reason, '') NOT IN {BEFORE_RULES}"
 """The SQL condition that a row of the decisions has reached the rules."""

@@ -76,6 +76,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "override": "undo these overrides in `nextscale explore`, or in the file of `overrides`",
+    "uncertain_copy": "`explain` names what they resemble: `keep` those that are other images",
     "too_elongated": "raise documents.max_cropped, if the texts do not describe the edges",
     "too_few_frames": (
         "lower frames.min_frames (a frame only counts if its objects have changed), or "

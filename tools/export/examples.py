@@ -187,7 +187,7 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     exported = {}
     for sample_id, sample in samples.items():
         # Relatives of held-out samples, such as their duplicates, belong to neither split.
-        if held_out_roles.get(sample_id) == "related":
+        if held_out_roles.get(sample_id, "validation") != "validation":
             continue
         if not sample["repeats"]:  # Only packs need this sample.
             continue

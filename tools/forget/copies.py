@@ -5,11 +5,10 @@ contains a whole requested sample is an *identical* copy, such as a conversation
 photograph. A sample that only has one file of it is *related*, such as a page with the same logo.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.schema import CONTENT_HASHES, PATH_HASH_PREFIX, Content
 from nextscale.infra.sql.queries import quote
@@ -17,13 +16,11 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.id_search import Ids, Rows, find_rows
-from nextscale.pipelines.engine.pool import is_left_out
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.stored_sources import load_samples
 from nextscale.tools.forget.stored import READ_NOW, Stored
 
-_READ_ROWS = 64  # The media of this many samples are in memory at once.
 _FIND_CONTENTS = """
     SELECT DISTINCT sample_id, content_hash, start_s, end_s, is_whole, is_current, is_read
     FROM stored_contents WHERE sample_id IN (FROM ids)
@@ -78,20 +75,10 @@ def read_contents(stored: Stored, sources: Sequence[Source], ids: frozenset[str]
             """)
 
 
-def load_samples(storage: Storage, source: Source, path: str, rows: Rows) -> Iterator[pa.Table]:
-    """Yield some rows of a part of the samples with their media, in batches."""
-    samples = storage.read_rows(path, rows.tolist())
-    # A subset only hides a sample, whose media are still there.
-    errors = pc.if_else(is_left_out(samples), None, samples["error"])
-    samples = samples.set_column(samples.column_names.index("error"), "error", errors)
-    for start in range(0, len(samples), _READ_ROWS):
-        yield read_media(source, samples.slice(start, _READ_ROWS))
-
-
 def _hash_rows(storage: Storage, source: Source, path: str, rows: Rows) -> pa.Table:
     """Return the source, id and content ``hashes`` for some rows of a part of the samples."""
     tables = []
-    for loaded in load_samples(storage, source, path, rows):
+    for loaded in load_samples(source, storage.read_rows(path, rows.tolist())):
         hashes = pa.array(source.modality.hash_contents(source, loaded), CONTENT_HASHES.type)
         tables.append(loaded.select(["source", "sample_id"]).append_column("hashes", hashes))
     return pa.concat_tables(tables)

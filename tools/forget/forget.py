@@ -20,12 +20,13 @@ from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.plain_text import unescape_cell
+from nextscale.infra.schema import UNCERTAIN_COPY
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
 from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
-from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables import forgotten, image_logs, leases
 from nextscale.infra.tables.answer_files import ANSWERS
 from nextscale.infra.tables.exports import EXPORTS, exports_elsewhere
 from nextscale.infra.tables.migrations.upgrade import needs_upgrade, upgrade_workspace
@@ -51,6 +52,7 @@ from nextscale.pipelines.sources.formats.text_tables import read_rows
 from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.stages.pack.remove_documents import affected_packs, erase_documents
 from nextscale.pipelines.summary.subset import stored_subsets
+from nextscale.pipelines.withdraw.blocked_data import withdraw_samples
 from nextscale.pipelines.withdraw.purge_exports import (
     ExportPurge,
     affected_exports,
@@ -140,8 +142,8 @@ def forget_samples(
         num_cpus: The number of CPUs to use on this machine.
 
     Returns:
-        False if the condition cannot be tested for some stored samples, or if verification finds a
-        removed sample in some file.
+        False if some stored samples cannot be tested or compared, or if a known place may still
+        have a removed sample.
 
     Raises:
         ConfirmationError: More than the requested samples would be removed.
@@ -253,7 +255,12 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     storage = recipe.storage
     places = find_places(storage, removal)
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
-    _print_plan(storage, removal, places, exports)
+    read_tables = (table for table, files in places.rows.items() if files)
+    removal = replace(removal, logs=removal.logs | image_logs.find_logs(storage, read_tables))
+    _print_plan(storage, removal, places)
+    gaps = list(_list_gaps(removal, [storage, *exports]))
+    for gap in gaps:
+        print(f"warning: {gap}")
     if num_unread := _count_unread(recipe):
         print(
             f"warning: rules have rejected {num_unread:,} samples without reading them. Copies "
@@ -267,6 +274,7 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     purge_exports(places.exports, removal.samples)
     _print_exports(storage, places.exports)
     purge_hashes(storage, removal.samples, removal.hashes)
+    withdraw_samples(storage, removal.held)
 
     # Once a verification has failed, only a successful one can finish the takedown.
     must_verify = request.verify or bool(removal.remains)
@@ -279,8 +287,22 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     # The pending takedown's file contains the ids, so delete it and its old S3 versions too.
     storage.remove(forgotten.PENDING)
     purge_request(storage)
-    _print_result(removal, num_versions, is_verified=must_verify)
-    return not removal.untested
+    _print_result(removal, num_versions, gaps, is_verified=must_verify)
+    return not gaps
+
+
+def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
+    """Yield a message for each known place in which the samples or their copies may remain."""
+    if removal.untested:
+        yield _describe_untested(removal)
+    for source in sorted(removal.unreadable):
+        yield (
+            f"no image of source `{source}` can be read, so its copies are not found: restore its "
+            "files and run `nextscale curate` with its recipe before a takedown"
+        )
+    for folder in image_logs.select_existing(removal.logs):
+        yield f"a training has logged images of an affected dataset in {folder}: delete the folder"
+    yield from filter(None, map(describe_kept_versions, stores))
 
 
 def _count_unread(recipe: Recipe) -> int:
@@ -303,7 +325,7 @@ def _count_unread(recipe: Recipe) -> int:
     return int(count)
 
 
-def _print_plan(storage: Storage, removal: Removal, places: Places, exports: list[Storage]) -> None:
+def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
     """Print the samples of a takedown, where they are, and what it cannot reach."""
     print(count_of(len(removal.samples), "samples"))
     for name in sorted(removal.identical - removal.returning):
@@ -312,8 +334,10 @@ def _print_plan(storage: Storage, removal: Removal, places: Places, exports: lis
         print(f"  includes {name}, which only met the condition earlier")
     for name in sorted(removal.returning):
         print(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
-    for name in sorted(removal.related - removal.returning):
+    for name in sorted(removal.related - removal.returning - removal.uncertain):
         print(f"  does not include {name}, which is a near-duplicate or shares a file")
+    for name in sorted(removal.uncertain):
+        print(f"  holds {name}, which may be a copy: `keep` admits it, and --ids removes it")
     for line in describe_removal(storage, removal, places):
         print(line)
 
@@ -323,10 +347,6 @@ def _print_plan(storage: Storage, removal: Removal, places: Places, exports: lis
             "not recognised, and no copies at all if this recipe lacks their source. To find "
             "these too, first run `nextscale curate` with a subset and rules that admit them"
         )
-    if removal.untested:
-        print(f"warning: {_describe_untested(removal)}")
-    for warning in filter(None, map(describe_kept_versions, [storage, *exports])):
-        print(f"warning: {warning}")
 
 
 def _print_exports(storage: Storage, purges: list[ExportPurge]) -> None:
@@ -344,12 +364,16 @@ def _print_exports(storage: Storage, purges: list[ExportPurge]) -> None:
             )
 
 
-def _print_result(removal: Removal, num_versions: int, *, is_verified: bool) -> None:
+def _print_result(
+    removal: Removal, num_versions: int, gaps: list[str], *, is_verified: bool
+) -> None:
     """Print what a finished takedown has achieved."""
     if num_versions:
         print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
     if removal.untested:
         print("not complete: the samples that match are removed, but others could not be tested")
+    elif gaps:
+        print("not complete: the samples are removed, except from the places in the warnings")
     elif is_verified:
         print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:
@@ -503,7 +527,9 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     places = places or find_places(storage, removal)
     # Mark the takedown as pending, so that it resumes after a crash.
     replace(removal, hashes=removal.hashes | places.answers.pixel_hashes).save(storage)
-    forgotten.add(storage, removal.blocked, removal.images)
+    takedown = forgotten.add(storage, removal.blocked, removal.images, removal.held)
+    if removal.images:
+        print(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
 
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():

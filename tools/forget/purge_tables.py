@@ -49,7 +49,9 @@ def id_columns(removal: Removal, table: str) -> Wanted:
         # from before that step may have a removed row under another id, so match its content too.
         wanted["content_hash"] = Ids(removal.blocked)
     if kind == Tables.DROPPED:  # It remembers files under names that they no longer have.
-        wanted["content_hash"] = Ids(removal.hashes)
+        wanted["content_hash"] = wanted["image"] = Ids(removal.hashes)
+    if kind in (Tables.DROPPED, Tables.HELD_OUT):
+        wanted["resembles"] = samples
     if kind == Tables.DUPLICATES:
         # `group` is the sample id of the group's representative. If that sample is removed, all
         # rows of the group are dropped, and the next run groups the remaining samples again.

@@ -43,7 +43,7 @@ from nextscale.tools.forget.exported_copies import (
     find_origins,
 )
 from nextscale.tools.forget.footage import find_removed_videos
-from nextscale.tools.forget.same_images import SameImages, find_same_images
+from nextscale.tools.forget.same_images import ImageSearch, SameImages
 from nextscale.tools.forget.stored import Stored, open_stored
 
 # A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
@@ -62,6 +62,9 @@ _FIND_KEYS = f"""
     SELECT DISTINCT source, key FROM stored_samples
     WHERE sample_id IN (FROM ids) AND error.type IS DISTINCT FROM '{REPEATED_KEY}'
 """
+_FIND_SIZES = """
+    SELECT DISTINCT length FROM stored_samples WHERE sample_id IN (FROM ids) AND media <> 'video'
+"""
 
 
 @dataclass(frozen=True)
@@ -77,12 +80,16 @@ class Removal:
     untested: frozenset[str] = frozenset()  # See `Matches.untested`.
     remains: frozenset[str] = frozenset()  # The files in which `--verify` has found the samples.
     blocked: frozenset[str] = frozenset()  # The new entries of the takedown list.
-    images: frozenset[str] = frozenset()  # The perceptual hashes for that list, in hex.
+    images: frozenset[str] = frozenset()  # The texts of each `RemovedImage` for that list.
+    held: frozenset[str] = frozenset()  # The ids of the samples that may show a removed image.
+    logs: frozenset[str] = frozenset()  # The folders in which trainings may have logged images.
+    unreadable: frozenset[str] = frozenset()  # The sources whose images could not be compared.
     # The user must know about these samples, which are named as in `_name_samples`:
     identical: frozenset[str] = frozenset()  # They are included because of their content or key.
     changed: frozenset[str] = frozenset()  # They are included because of their earlier values.
     ambiguous: frozenset[str] = frozenset()  # They are included by a key of several sources.
     related: frozenset[str] = frozenset()  # They are similar or share a file, and are not included.
+    uncertain: frozenset[str] = frozenset()  # They are `held`.
     returning: frozenset[str] = frozenset()  # They are included, but the next run adds them again.
     unread: frozenset[str] = frozenset()  # They are included, but no run has scored them.
 
@@ -158,23 +165,22 @@ def select_samples(
 
         chosen = requested - replaced
         reach = _follow_exports(stored, chosen, replaced, holdings, with_shared_files=False)
-        same = _find_same_images(stored, sources, reach)
-        near_duplicates = find_near_duplicates(stored, reach.blocked) | same.copies
+        search = ImageSearch(stored, sources)
+        same = _compare_images(search, reach)
+        near_duplicates = find_near_duplicates(stored, reach.blocked)
         near_duplicates |= find_origins(stored, chosen) - reach.blocked
-        if with_copies and (near_duplicates or reach.related):
-            chosen |= near_duplicates
-            for sample_holdings in find_contents(stored, near_duplicates).values():
-                holdings += present_contents(sample_holdings)
+        if with_copies and (near_duplicates or same.files or reach.related):
+            chosen |= near_duplicates | same.copies
+            holdings += _list_copied_contents(stored, near_duplicates, same)
             reach = _follow_exports(stored, chosen, replaced, holdings, with_shared_files=True)
-            same = _find_same_images(stored, sources, reach)
-        # Later runs only have the hash, so they must be told which files are other images.
-        others = find_contents(stored, (same.lookalikes | same.copies) - reach.blocked).values()
-        allowed = (
-            forgotten.entry_to_allow(item.content.content_hash)
-            for items in others
-            for item in items
-        )
-        related = (near_duplicates | reach.related) - reach.blocked - replaced
+            same = _compare_images(search, reach)
+        similar = same.copies | same.earlier_copies | same.uncertain
+        related = near_duplicates | reach.related | (frozenset() if with_copies else similar)
+        related -= reach.blocked | replaced
+        # The copies of a copy may be further from the requested image, so they are only held.
+        held = frozenset() if keep_copies else similar
+        images = [] if keep_copies else search.describe_removed(same)
+        lookalikes = (forgotten.entry_to_allow(image) for _, image in same.lookalikes if images)
 
         samples = reach.blocked | reach.cleared
         files, keys = _find_own_names(stored, samples)
@@ -186,8 +192,11 @@ def select_samples(
             hashes=frozenset(c.content_hash for c in reach.contents if forgotten.is_whole(c)),
             conditions=frozenset(() if where is None else (where,)),
             untested=matches.untested,
-            blocked=_list_entries(stored, reach, chosen).union(() if keep_copies else allowed),
-            images=frozenset(() if keep_copies else (f"{phash:016x}" for phash in same.hashes)),
+            blocked=_list_entries(stored, reach, chosen).union(lookalikes),
+            images=frozenset(map(str, images)),
+            held=held,
+            unreadable=frozenset(() if keep_copies else search.unreadable),
+            uncertain=_name_samples(stored, held, "true"),
             identical=_name_samples(stored, samples - requested),
             changed=_name_samples(stored, (matches.changed - named.samples) | replaced),
             ambiguous=_name_samples(stored, named.ambiguous),
@@ -197,9 +206,23 @@ def select_samples(
         )
 
 
-def _find_same_images(stored: Stored, sources: Sequence[Source], reach: _Reach) -> SameImages:
+def _compare_images(search: ImageSearch, reach: _Reach) -> SameImages:
     contents = (content.content_hash for content in reach.contents)
-    return find_same_images(stored, sources, reach.blocked, reach.cleared, contents)
+    return search.compare(reach.blocked, reach.cleared, contents)
+
+
+def _list_copied_contents(
+    stored: Stored, near_duplicates: frozenset[str], same: SameImages
+) -> list[Holding]:
+    """Return the contents that ``--with-copies`` adds to a request.
+
+    Of a page or a conversation with a copy, they do not include the other images.
+    """
+    holdings = [Holding("", Content(file), True, True, True) for file in same.files]
+    for id_, known in find_contents(stored, near_duplicates | same.copies).items():
+        present = present_contents(known)
+        holdings += (item for item in present if item.is_whole or id_ in near_duplicates)
+    return holdings
 
 
 def _match_names(stored: Stored, names: Sequence[str]) -> _Named:
@@ -367,7 +390,9 @@ def _list_entries(stored: Stored, reach: _Reach, chosen: frozenset[str]) -> froz
         sql = f"SELECT {', '.join(names)} FROM stored_samples WHERE sample_id IN (FROM ids)"
         for row in stored.select_rows(sql, ids=chosen):
             contents.add(forgotten.named_content(dict(zip(names, row, strict=True))))
-    return reach.blocked.union(*map(forgotten.entries_to_block, contents))
+    sizes = stored.select_rows(_FIND_SIZES, ids=reach.blocked | reach.cleared)
+    entries = reach.blocked.union(*map(forgotten.entries_to_block, contents))
+    return entries.union(*(forgotten.entries_for_size(size) for (size,) in sizes))
 
 
 def _find_own_names(stored: Stored, ids: frozenset[str]) -> tuple[frozenset[str], frozenset[str]]:

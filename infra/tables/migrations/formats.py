@@ -8,7 +8,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 
-FORMAT = 10
+FORMAT = 11
 """Increase it if earlier code would misread or damage a workspace, but not for a new field.
 
 Each new format needs a step in `upgrade` (see CONTRIBUTING.md).

@@ -24,6 +24,7 @@ from nextscale.infra.tables.migrations.dropout import (
     find_wrong_scores,
     outdate_wrong_scores,
 )
+from nextscale.infra.tables.migrations.forgotten_by_hash import reread_forgotten
 from nextscale.infra.tables.migrations.formats import FORMAT, read_workspace_format
 from nextscale.infra.tables.migrations.old_answers import PIXEL_KEYS, name_image_question
 from nextscale.infra.tables.migrations.replaced_shards import remove_replaced_shards
@@ -88,12 +89,14 @@ def _upgrade(storage: Storage, parallel_map: ParallelMap) -> None:
     found = read_workspace_format(storage)
     if found < 8:
         list(parallel_map(_store_generated_images, _list_generated_parts(storage)))
-    if found < FORMAT:
+    if found < 10:
         # An earlier version computes these tables again if the upgrade ends here.
         for kind in FORMER_TABLES:
             _remove_tables(storage, kind, parallel_map)
         outdate_wrong_scores(storage, parallel_map)
         remove_replaced_shards(storage)
+    if found < FORMAT:
+        reread_forgotten(storage, parallel_map)
         _mark_records(storage)  # From here on, earlier versions refuse the workspace.
 
     sizes = _list_own_files(storage, FORMER_ANSWERS)

@@ -10,7 +10,8 @@ must keep the split. The workspace therefore remembers the draws of all keys tha
 and a new key takes over the draw of a remembered key in its group of duplicates.
 
 A sample that has a file, an image or a group of duplicates in common with a validation sample is
-*related*. It would leak validation data, so it is in neither training nor validation packs.
+*related*. It would leak validation data, so it is in neither training nor validation packs. Neither
+is an uncertain copy of a validation image, unless the override `keep` admits it.
 
 `split_roles` has the algorithm.
 """
@@ -33,10 +34,12 @@ from nextscale.infra.tables.decision_schemas import HELD_OUT
 from nextscale.infra.tables.held_out import HELD_OUT_VERSIONS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, fingerprint
-from nextscale.pipelines.decisions.copies import (
+from nextscale.pipelines.decisions.copies import select_kept_sql
+from nextscale.pipelines.decisions.hashed_images import (
+    CLIP,
+    UNKNOWN,
     Images,
-    list_earlier_files,
-    open_files,
+    open_earlier_images,
     open_images,
     select_hashed,
 )
@@ -47,7 +50,7 @@ from nextscale.pipelines.sources.source import find_modality
 from nextscale.pipelines.stages.hold_out.split_roles import SplitPart, choose_roles
 from nextscale.pipelines.stages.settings import SplitSettings
 
-VERSION = 2  # Increase it when other samples are related, so that splits are computed again.
+VERSION = 3  # Increase it when other samples are related, so that splits are computed again.
 
 
 @dataclass(frozen=True)
@@ -110,7 +113,10 @@ class HeldOutTable(DriverTable):
             if images and gone:
                 images |= gone
                 gone_parts.append(_as_rejected(gone, split, number))
-        roles = choose_roles(storage, self.table, self.fingerprint, (*parts, *gone_parts), images)
+        samples = (record for split in self.splits for record in split.of_kind(Tables.SAMPLES))
+        all_parts = (*parts, *gone_parts)
+        admitted = select_kept_sql(storage, samples)
+        roles = choose_roles(storage, self.table, self.fingerprint, all_parts, images, admitted)
         roles = roles.filter(pc.field("part") < len(parts))
 
         rows = roles.group_by(HELD_OUT.names, use_threads=False).aggregate([]).cast(HELD_OUT)
@@ -196,16 +202,14 @@ def _open_gone_files(storage: Storage, split: Split) -> Images | None:
     if not split.share or split.by is not None:
         return None
     hashed = select_hashed(split.of_kind(Tables.SCORES))
-    earlier = list_earlier_files(storage, hashed)
-    if not earlier:
+    earlier = open_earlier_images(storage, hashed)
+    if earlier is None:
         return None
     # A file that is in two versions is compared under the id of its sample.
-    present = " UNION ALL ".join(
-        f"SELECT sha256 FROM {scan(storage, record)} WHERE sha256 IS NOT NULL"
-        for record in split.of_kind(Tables.SCORES)
-        if "sha256" in score_names(record)
-    )
-    return open_files(storage, earlier, "sha256").where(f"sample_id NOT IN ({present})")
+    present = f"SELECT image FROM ({open_images(storage, hashed).rows})"
+    is_file = f"NOT starts_with(image, '{CLIP}') AND NOT starts_with(image, '{UNKNOWN}')"
+    gone = earlier.where(f"is_whole AND {is_file} AND image NOT IN ({present})")
+    return Images(f"SELECT * REPLACE (image AS sample_id, NULL AS source) FROM ({gone.rows})")
 
 
 def _as_rejected(gone: Images, split: Split, dataset: int) -> SplitPart:

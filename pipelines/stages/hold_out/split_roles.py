@@ -2,6 +2,7 @@
 
 A *link* is the hash of a split key, of a file or of a group of duplicates. Samples with an equal
 link are related. An image that may be held out forms such a group with its copies in all datasets.
+Its uncertain copies only take part in step 2, and get their own role.
 The steps run on Ray Data, or in a loop for a small dataset:
 
 1. The turns of a session meet, and each sample gets a row for each of its links.
@@ -18,6 +19,7 @@ from functools import partial
 from typing import NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.draws import Purpose, uniform_sql
@@ -27,11 +29,11 @@ from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import SUFFIX, encode
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import DRAWS, Tables
-from nextscale.pipelines.decisions.copies import Images, find_copies
+from nextscale.operators.same_image import Verdict
+from nextscale.pipelines.decisions.copies import MAX_SHARING, find_copies
+from nextscale.pipelines.decisions.hashed_images import Images
 from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow, Rows, run_dataflow
 
-MAX_SPLIT_KEYS = 100
-"""A file that occurs under more split keys than this, such as a logo, does not relate samples."""
 GROUP_BYTES = 64 << 20
 MAX_LOOP_BYTES = 128 << 20
 _SAMPLE_BYTES = 300  # The size of a sample with its keys and links.
@@ -89,9 +91,32 @@ _MAY_BE_CHOSEN = f"""
     SELECT sample_id FROM rows LEFT JOIN ({_REMEMBERED}) AS draws USING (own_draw)
     WHERE coalesce(draws.draw, if(is_kept, own_draw, NULL)) < share
 """
+# A page does not inherit the draw of another page with one of its images.
 _LINK_COPIES = """
-    SELECT DISTINCT part, sample_id, hash('image', copies.original) AS link, own_draw, is_kept
+    SELECT DISTINCT part, sample_id, hash('image', copies.original) AS link, is_kept,
+        if(copies.is_whole, own_draw, NULL) AS own_draw
     FROM rows JOIN copies USING (sample_id) WHERE link = split_key
+"""
+# Each row has an `original` file, and a sample that has it or one of its matches.
+_LIST_COPIES = f"""
+    WITH pairs AS (
+        FROM matches UNION ALL SELECT DISTINCT original, original, '{Verdict.COPY}' FROM matches
+    )
+    SELECT DISTINCT original, sample_id, is_whole, verdict = '{Verdict.COPY}' AS is_copy,
+        image = original AS is_original
+    FROM pairs JOIN ({{images}}) USING (image)
+"""
+_FIND_UNCERTAIN = f"""
+    WITH candidates AS (
+        FROM copies WHERE NOT is_copy
+        QUALIFY is_whole OR count(*) OVER (PARTITION BY original) <= {MAX_SHARING}
+    ), originals AS (
+        SELECT original, sample_id AS resembles FROM copies SEMI JOIN chosen USING (sample_id)
+        WHERE is_original
+    )
+    SELECT sample_id, min(resembles) AS resembles FROM candidates JOIN originals USING (original)
+    WHERE sample_id NOT IN (SELECT sample_id FROM roles) AND sample_id NOT IN ({{admitted}})
+    GROUP BY sample_id
 """
 _CHOOSE = f"""
     SELECT sample_id, link
@@ -117,19 +142,20 @@ def choose_roles(
     fingerprint: str,
     parts: Sequence[SplitPart],
     images: Images | None = None,
+    admitted: str = "SELECT '' WHERE false",
 ) -> pa.Table:
-    """Return the ``part``, ``sample_id`` and ``role`` of all held-out samples.
+    """Return the ``part`` and the columns of `HELD_OUT` for all held-out samples.
 
-    The role is "validation" or "related". New draws are stored with the ``table``. Those of all
-    datasets and mixtures count, so that these agree about their common samples. ``images`` are the
-    samples that have perceptual hashes.
+    New draws are stored with the ``table``. Those of all datasets and mixtures count, so that these
+    agree about their common samples. ``images`` are those that have perceptual hashes, and
+    ``admitted`` is a query for the samples that stay although they are uncertain copies.
     """
     draw_files = _list_draws(storage)
     num_bytes = _SAMPLE_BYTES * sum(part.num_rows for part in parts)
     num_bytes += _DRAW_EXPANSION * sum(draw_files.values())
     folder = f"{table}/{DRAWS}/{digest(fingerprint, *draw_files)[:12]}"
     num_groups = ceil_div(num_bytes + 1, GROUP_BYTES)
-    job = _Job(storage, tuple(parts), tuple(draw_files), folder, num_groups, images)
+    job = _Job(storage, tuple(parts), tuple(draw_files), folder, num_groups, images, admitted)
     return run_dataflow(job.run, GROUP_BYTES, is_large=num_bytes > MAX_LOOP_BYTES)
 
 
@@ -155,6 +181,7 @@ class _Job:
     new_draws_folder: str
     num_groups: int
     images: Images | None
+    admitted: str
 
     def run(self, flow: Dataflow) -> pa.Table:
         samples = flow.map_numbers(self.read_samples, range(len(self.parts)))
@@ -165,35 +192,63 @@ class _Job:
         kept = "FROM rows WHERE is_kept AND link = split_key"
         keys = flow.map_tables(partial(_select_links, self.by_draw(kept)), links)
         searched: set[str] = set()
+        copies = []
+        groups: Rows = []
         if self.images:
             # A copy may also inherit the draw of a sample that is no longer kept.
             rejected = self.by_draw("FROM rows WHERE NOT is_kept AND link = split_key")
             others = flow.map_tables(partial(_select_links, rejected), links) if draws else []
             likely = flow.map_groups(partial(_select_links, _MAY_BE_CHOSEN), keys + others + draws)
             searched = set(_collect(flow, likely)["sample_id"].to_pylist())
-            links += self.link_copies(flow, links, searched)
+            copies += self.list_copies(searched)
+            groups = _link_copies(flow, links, copies)
 
-        inherited = self.inherit_draws(flow, links, draws) if draws else []
+        inherited = self.inherit_draws(flow, links + groups, draws) if draws else []
         chosen = _collect(flow, flow.map_groups(self.choose_samples, keys + draws + inherited))
         if self.storage.names(self.new_draws_folder):
             self.storage.write(f"{self.new_draws_folder}/{_COMPLETE}", b"")
         # The samples that have inherited their draw may have further copies.
-        links += self.link_copies(flow, links, set(chosen["sample_id"].to_pylist()) - searched)
-        return _find_related(flow, links, chosen)
+        copies += self.list_copies(set(chosen["sample_id"].to_pylist()) - searched)
+        certain = [table.filter(table["is_copy"]) for table in copies]
+        roles = _find_related(flow, links + _link_copies(flow, links, certain), chosen)
+        return self.add_uncertain(flow, links, chosen, copies, roles)
 
-    def link_copies(self, flow: Dataflow, links: Rows, ids: set[str]) -> Rows:
-        """Return a group of duplicates for each of some samples whose image another one shows."""
+    def list_copies(self, ids: set[str]) -> list[pa.Table]:
+        """Return the result of `_LIST_COPIES` for the images of some samples, if it has rows."""
         images = self.images
         if not ids or images is None:
             return []
         with databases.borrow(self.storage, *databases.machine_limits()) as con:
             con.register("ids", pa.table({"sample_id": list(ids)}))
-            pairs = find_copies(con, images.where("sample_id IN (FROM ids)"), images)
-        if not pairs:
-            return []
-        originals, samples = zip(*pairs, strict=True)
-        copies = pa.table({"original": originals * 2, "sample_id": originals + samples})
-        return flow.map_tables(partial(_select_links, _LINK_COPIES, copies=copies), links)
+            wanted = images.where("sample_id IN (FROM ids)")
+            matches = find_copies(con, self.storage, wanted, images)
+            if not len(matches):
+                return []
+            con.register("matches", matches)
+            return [con.sql(_LIST_COPIES.format(images=images.rows)).to_arrow_table()]
+
+    def add_uncertain(
+        self, flow: Dataflow, links: Rows, chosen: pa.Table, copies: list[pa.Table], roles: pa.Table
+    ) -> pa.Table:
+        """Add the uncertain copies of the chosen samples to the result of `_find_related`."""
+        roles = roles.append_column("resembles", pa.nulls(len(roles), pa.string()))
+        if all(pc.all(table["is_copy"]).as_py() for table in copies):
+            return roles
+        with databases.borrow(self.storage, *databases.machine_limits()) as con:
+            con.register("copies", pa.concat_tables(copies))
+            con.register("chosen", chosen)
+            con.register("roles", roles)
+            uncertain = con.sql(_FIND_UNCERTAIN.format(admitted=self.admitted)).to_arrow_table()
+        query = "SELECT DISTINCT part, sample_id FROM rows SEMI JOIN uncertain USING (sample_id)"
+        select = partial(_select_links, query, uncertain=uncertain)
+        return _query(
+            f"""FROM roles UNION ALL
+            SELECT DISTINCT part, sample_id, '{Verdict.UNCERTAIN}', resembles
+            FROM parts JOIN uncertain USING (sample_id)""",
+            roles=roles,
+            parts=_collect(flow, flow.map_tables(select, links)),
+            uncertain=uncertain,
+        )
 
     def by_draw(self, query: str) -> str:
         """Extend a query so that rows with an equal ``own_draw`` meet."""
@@ -241,8 +296,16 @@ class _Job:
         return _select_links(_CHOOSE, rows, new=new)
 
 
+def _link_copies(flow: Dataflow, links: Rows, copies: list[pa.Table]) -> Rows:
+    """Return a group of duplicates for each original in results of `_LIST_COPIES`."""
+    if not copies:
+        return []
+    select = partial(_select_links, _LINK_COPIES, copies=pa.concat_tables(copies))
+    return flow.map_tables(select, links)
+
+
 def _find_related(flow: Dataflow, links: Rows, chosen: pa.Table) -> pa.Table:
-    """Return the result of `choose_roles`, given the ids and split keys of the chosen samples.
+    """Return the held-out samples, given the ids and split keys of the chosen samples.
 
     A very common link, such as a logo, only counts if it is itself a chosen split key.
     """
@@ -254,11 +317,11 @@ def _find_related(flow: Dataflow, links: Rows, chosen: pa.Table) -> pa.Table:
     wanted = search("SELECT DISTINCT link FROM rows SEMI JOIN chosen USING (sample_id)")
     keys = search(
         f"""FROM (SELECT DISTINCT link, split_key FROM rows SEMI JOIN wanted USING (link))
-        QUALIFY row_number() OVER (PARTITION BY link ORDER BY split_key) <= {MAX_SPLIT_KEYS} + 1""",
+        QUALIFY row_number() OVER (PARTITION BY link ORDER BY split_key) <= {MAX_SHARING} + 1""",
         wanted=wanted.select(["link"]),
     )
     counted = _query(
-        f"""SELECT link FROM keys GROUP BY link HAVING count(DISTINCT split_key) <= {MAX_SPLIT_KEYS}
+        f"""SELECT link FROM keys GROUP BY link HAVING count(DISTINCT split_key) <= {MAX_SHARING}
         UNION SELECT link FROM chosen""",
         keys=keys,
         chosen=chosen,

@@ -5,6 +5,7 @@
     `source_state`        ──┤
     samples/<source>      ──┘
 
+An override follows its file through a rename (see `renamed_samples`).
 `nextscale explore` and the Python API write the label. The amended samples are another version of
 the same table, with corrected captions and the columns `AMENDMENTS`. A part without changes keeps
 its `version`, and each row its digests, so later tables only compute the changed rows again.
@@ -21,7 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import AMENDMENTS, OVERRIDE, digest
+from nextscale.infra.schema import AMENDMENTS, OVERRIDE, digest, sample_id
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.part_files import PARTS, part_file
@@ -29,7 +30,14 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import own_parquet_files
-from nextscale.infra.tables.records import RowFilter, TableRecord, lineage, load_record, save_record
+from nextscale.infra.tables.records import (
+    RowFilter,
+    TableRecord,
+    lineage,
+    load_record,
+    load_variants,
+    save_record,
+)
 from nextscale.infra.text import index_spellings
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.id_search import Ids, read_matches
@@ -55,6 +63,7 @@ from nextscale.pipelines.stages.index_sources.override_file import (
     check_caption,
     read_overrides,
 )
+from nextscale.pipelines.stages.index_sources.renamed_samples import find_renamed, read_remembered
 from nextscale.pipelines.stages.index_sources.source_state import (
     PartState,
     SourceState,
@@ -68,6 +77,10 @@ logger = logging.getLogger(__name__)
 MAX_WARNINGS = 20
 MAX_LOST_LABELS = 5  # After a move, all labels may have lost their samples.
 _UNUSED = "unused_overrides"  # This key of the metadata has the arguments of `log_unused`.
+# This key has a short hash of each name in the file that has ever matched. It is too short to
+# reveal a name that a takedown has removed since.
+_MATCHED = "matched_overrides"
+_HASH_LENGTH = 8
 _UNSTABLE_ID = (
     "is one of several rows with the same key, and may be another one in another workspace: write "
     "KEY#CAPTION instead"
@@ -75,7 +88,8 @@ _UNSTABLE_ID = (
 # A name is an id, a key, or a key with the caption that the source gives.
 _FIND_SAMPLES = """
     WITH named AS (
-        SELECT sample_id, source, key, file_index, key || '#' || caption AS captioned_key
+        SELECT sample_id, source, key, file_index, length, caption,
+            key || '#' || caption AS captioned_key
         FROM {samples}
         WHERE sample_id IN (FROM wanted) OR key IN (FROM wanted) OR captioned_key IN (FROM wanted)
     ), counts AS (
@@ -83,7 +97,7 @@ _FIND_SAMPLES = """
         FROM {samples}
         SEMI JOIN named USING (source, key) GROUP BY ALL
     )
-    SELECT sample_id, key, captioned_key, file_index, has_repeated_key
+    SELECT sample_id, key, captioned_key, file_index, length, caption, has_repeated_key
     FROM named JOIN counts USING (source, key)
 """
 
@@ -93,9 +107,10 @@ class Match(NamedTuple):
 
     sample_id: str
     origin: str  # The name of its part.
-    # Whether other rows of its source have the same key. Its id then depends on the order in which
-    # the workspace has seen these rows.
-    has_repeated_key: bool
+    length: int | None  # The size of its file in bytes.
+    # A hash of its caption, if other rows of its source have the same key. An override then only
+    # means this row, whose id depends on the order in which the workspace has seen the rows.
+    caption_hash: str | None
 
 
 class Resolved(NamedTuple):
@@ -105,6 +120,7 @@ class Resolved(NamedTuple):
     # Both lists have indices instead of names, because takedowns do not purge records.
     problems: list[tuple[int, str]]  # The index of a line, and what is wrong with it.
     lost_labels: list[int]  # The indices among the sorted ids of the labels.
+    matched: list[str]  # The value of `_MATCHED`.
 
 
 def apply_overrides(
@@ -115,7 +131,8 @@ def apply_overrides(
     Videos get the state of their source before they are cut, and their clips get the overrides.
 
     Raises:
-        ConfigError: If the recipe's file of overrides is missing or malformed.
+        ConfigError: If the recipe's file of overrides is missing or malformed, or if one of its
+            lines has never matched a sample.
     """
     recipe = run.recipe
     overrides = Overrides(recipe, samples, {}, ())
@@ -160,8 +177,10 @@ class Overrides:
     def resolved(self) -> Resolved:
         """The result of searching all samples for the names. The file wins against labels."""
         storage = self.recipe.storage
-        names = {*self.labels, *(line.sample for line in self.lines)}
-        matches = _find_samples(storage, dataset_parts(self.recipe.sources, self.samples), names)
+        by_name = {**self.labels, **{line.sample: line.override for line in self.lines}}
+        is_kept = {name: override.keep for name, override in by_name.items()}
+        matches = match_names(self.recipe, self.samples, is_kept)
+        matched = self._require_matches(matches)
         overrides = {matches[id_][0]: label for id_, label in self.labels.items() if matches[id_]}
 
         problems = []
@@ -170,7 +189,7 @@ class Overrides:
                 problems.append((index, _describe_mismatch(matches[line.sample])))
                 continue
             [match] = matches[line.sample]
-            if match.has_repeated_key and line.sample == match.sample_id:
+            if match.caption_hash and line.sample == match.sample_id:
                 problems.append((index, _UNSTABLE_ID))
             earlier = overrides.get(match, line.override)
             caption = line.override.caption or earlier.caption
@@ -189,14 +208,48 @@ class Overrides:
             for index, id_ in enumerate(sorted(self.labels))
             if not matches[id_] and id_ not in forgotten_ids
         ]
-        return Resolved(by_origin, problems, lost_labels)
+        return Resolved(by_origin, problems, lost_labels, matched)
+
+    def _require_matches(self, matches: Mapping[str, Sequence[Match]]) -> list[str]:
+        """Return the new `_MATCHED`. Raises ConfigError for a line that has never matched."""
+        recipe = self.recipe
+        storage = recipe.storage
+        matched = {
+            name_hash[:_HASH_LENGTH] for name_hash in read_remembered(storage, recipe.dataset)
+        }
+        for samples in self.samples:
+            for record in (
+                load_record(storage, samples.table),
+                *load_variants(storage, samples.table),
+            ):
+                if record and record.row_filter.amended_for == recipe.dataset:
+                    matched.update(record.metadata.get(_MATCHED, ()))
+
+        hashes = {line.sample: digest(line.sample)[:_HASH_LENGTH] for line in self.lines}
+        for line in self.lines:
+            name = line.sample
+            if len(matches[name]) == 1 or hashes[name] in matched:
+                continue
+            keys = {name, name.partition("#")[0]}
+            ids = [sample_id(source.name, key) for source in recipe.sources for key in keys]
+            if not forgotten.find(storage, [name, *ids]):
+                raise ConfigError(
+                    f"{recipe.overrides}, line {line.number}: `{name}` "
+                    f"{_describe_mismatch(matches[name], is_ignored=False)}, or delete the line"
+                )
+        return sorted(set(hashes.values()))
 
     def log_unused(self, problems: Sequence[tuple[int, str]], lost_labels: Sequence[int]) -> None:
         """Warn about the overrides that these fields of `Resolved` list."""
         if not problems and not lost_labels:
             return
         # A drop that has lost its sample still applies to its image (see `stages.drops`).
-        followed = _list_followed(self.recipe)
+        remembered = read_remembered(self.recipe.storage, self.recipe.dataset)
+        followed = {
+            name_hash
+            for name_hash in map(digest, list_drops(self.recipe))
+            if name_hash in remembered and not remembered[name_hash][-1]["caption_hash"]
+        }
         ids = sorted(self.labels)
         lost_labels = [index for index in lost_labels if digest(ids[index]) not in followed]
         problems = [
@@ -267,11 +320,12 @@ class AmendedSamples(Table):
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
         """Return the stored record, with the current metadata of the source, such as its path."""
         self._log_unused(old)
-        return replace(old, metadata=self.samples.metadata | {_UNUSED: old.metadata[_UNUSED]})
+        own = {key: old.metadata[key] for key in (_UNUSED, _MATCHED) if key in old.metadata}
+        return replace(old, metadata=self.samples.metadata | own)
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         """Write the parts whose samples or overrides have changed, and return the new record."""
-        by_origin, problems, lost_labels = self.overrides.resolved
+        by_origin, problems, lost_labels, matched = self.overrides.resolved
         existing = set(storage.names(f"{self.table}/{PARTS}"))
         parts = []
         tasks = []
@@ -292,7 +346,7 @@ class AmendedSamples(Table):
             self.samples,
             fingerprint=self.fingerprint,
             parts=tuple(parts),
-            metadata=self.samples.metadata | {_UNUSED: unused},
+            metadata=self.samples.metadata | {_UNUSED: unused, _MATCHED: matched},
             inputs=lineage(self.inputs),
             row_filter=self.row_filter,
         )
@@ -339,36 +393,36 @@ def load_override_labels(recipe: IndexSettings) -> dict[str, Override]:
     return {row["sample_id"]: Override(row["value"], row.get("caption")) for row in rows}
 
 
+def list_overrides(recipe: IndexSettings) -> dict[str, Override]:
+    """Return the last override for each key or id, in the order in which they apply."""
+    overrides = load_override_labels(recipe)
+    for line in read_overrides(recipe):
+        overrides.pop(line.sample, None)
+        overrides[line.sample] = line.override
+    return overrides
+
+
 def list_drops(recipe: IndexSettings) -> frozenset[str]:
     """Return the keys and ids whose last override is `drop`."""
-    overrides = load_override_labels(recipe)
-    overrides |= {line.sample: line.override for line in read_overrides(recipe)}
-    return frozenset(name for name, override in overrides.items() if not override.keep)
+    return frozenset(name for name, item in list_overrides(recipe).items() if not item.keep)
 
 
-def find_dropped(
-    recipe: IndexSettings, samples: tuple[TableRecord, ...], names: Collection[str]
-) -> dict[str, str]:
-    """Map each name that means the image of one sample to the sample's id.
+def match_names(
+    recipe: IndexSettings, samples: tuple[TableRecord, ...], is_kept: Mapping[str, bool]
+) -> dict[str, list[Match]]:
+    """Return the samples for the name of each override, also if their files have been renamed.
 
-    `KEY#CAPTION` only means one of the rows of an image.
+    ``samples`` has the tables without amendments, and ``is_kept`` has each name's decision.
     """
-    matches = _find_samples(recipe.storage, dataset_parts(recipe.sources, samples), set(names))
-    unique = {name: found[0] for name, found in matches.items() if len(found) == 1}
-    return {
-        name: match.sample_id
-        for name, match in unique.items()
-        if name == match.sample_id or not match.has_repeated_key
-    }
-
-
-def _list_followed(recipe: IndexSettings) -> set[str]:
-    """Return the hashes of the dropped names whose images the workspace remembers."""
-    record = load_record(recipe.storage, Tables.DROPPED.of(recipe.dataset))
-    if record is None:
-        return set()
-    tables = (recipe.storage.read_table(path, ["name_hash"]) for path in record.paths())
-    return {name for table in tables for name in table["name_hash"].to_pylist()}
+    parts = dataset_parts(recipe.sources, samples)
+    matches = _find_samples(recipe.storage, parts, set(is_kept))
+    lost = {name: is_kept[name] for name, found in matches.items() if not found}
+    if lost:
+        taken = {match.sample_id for found in matches.values() for match in found}
+        renamed = find_renamed(recipe, samples, lost, taken)
+        by_id = _find_samples(recipe.storage, parts, set(renamed.values()))
+        matches |= {name: by_id[id_] for name, id_ in renamed.items()}
+    return matches
 
 
 def save_overrides(
@@ -420,9 +474,10 @@ def _find_samples(
     with databases.borrow(storage, *databases.machine_limits()) as con:
         con.register("wanted", pa.table({"name": list(name_by_spelling)}))
         rows = con.execute(_FIND_SAMPLES.format(samples=samples)).fetchall()
-    for sample_id, key, captioned_key, file_index, has_repeated_key in rows:
-        match = Match(sample_id, parts[file_index].origin, has_repeated_key)
-        for spelling in {sample_id, key, captioned_key} & name_by_spelling.keys():
+    for id_, key, captioned_key, file_index, length, caption, has_repeated_key in rows:
+        caption_hash = digest(caption or "") if has_repeated_key else None
+        match = Match(id_, parts[file_index].origin, length, caption_hash)
+        for spelling in {id_, key, captioned_key} & name_by_spelling.keys():
             matches[name_by_spelling[spelling]].append(match)
     return matches
 
@@ -441,11 +496,12 @@ def _find_former_keys(
     return {row["sample_id"]: row["key"] for row in rows}
 
 
-def _describe_mismatch(matches: Sequence[Match]) -> str:
+def _describe_mismatch(matches: Sequence[Match], *, is_ignored: bool = True) -> str:
     """Return the message for a name that does not match exactly one sample, without the name."""
+    effect = ", and is ignored" if is_ignored else ""
     if matches:
         return (
-            f"matches {len(matches):,} samples, and is ignored: write KEY#CAPTION, or use a "
-            "`sample_id` of `results`"
+            f"matches {len(matches):,} samples{effect}: write KEY#CAPTION, or use a `sample_id` "
+            "of `results`"
         )
-    return "matches no sample, and is ignored: use a `key` or `sample_id` of `results`"
+    return f"matches no sample{effect}: use a `key` or `sample_id` of `results`"

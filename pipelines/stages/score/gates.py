@@ -11,14 +11,11 @@ condition that the recipe states as a group's `gate` applies in any case.
 
 import copy
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from itertools import takewhile
-from typing import cast
 
-from nextscale.infra.schema import OVERRIDE
+from nextscale.infra.schema import IMAGE_HASHES, OVERRIDE
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.pipelines.decisions.columns import GROUP_COUNTS, rule_columns
 from nextscale.pipelines.decisions.duplicates.find import ALL_GATE
 from nextscale.pipelines.decisions.rules import RULES_GATE, Rule, may_keep_sql
@@ -28,47 +25,39 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.index_sources.overrides import list_drops
 from nextscale.pipelines.stages.settings import ScoreSettings
 
-IMAGE_HASHES = ScoreGroup(name="image_hashes", operators=(PerceptualHash(),))
 
-
-def with_image_hashes[S: ScoreSettings](recipe: S) -> S:
-    """Return a recipe of images that scores their perceptual hashes, by which copies are found."""
-    if not _lacks_hashes(recipe):
-        return recipe
-    # With a gate, the group does not replace the table of contents of a recipe without scores.
-    group = IMAGE_HASHES if recipe.scores else replace(IMAGE_HASHES, gate="true")
-    return cast(S, copy.replace(recipe, scores=(*recipe.scores, group)))
-
-
-def _lacks_hashes(recipe: ScoreSettings) -> bool:
-    has_hashes = any("phash" in operator.writes.names for operator in recipe.listed_operators)
-    return recipe.modality.example == "image" and not has_hashes
-
-
-def with_stored_readers(recipe: ScoreSettings, samples: Sequence[TableRecord]) -> ScoreSettings:
-    """Return a recipe with what its split, its drops and the existing mixtures need of its scores.
+def with_stored_readers(recipe: ScoreSettings) -> ScoreSettings:
+    """Return a recipe with what the existing mixtures need of its scores.
 
     Otherwise, its own runs and those of a mixture would each compute the tables again.
     """
-    if _lacks_hashes(recipe) and _compares_images(recipe, samples):
-        recipe = with_image_hashes(recipe)
-    if recipe.duplicates is None or recipe.duplicates.gate or recipe.hold_out:
+    if recipe.is_compared:
         return recipe
     storage = recipe.storage
     names = (name for name in storage.names(Tables.HELD_OUT) if name.startswith(MIXTURE_PREFIX))
     splits = (load_record(storage, Tables.HELD_OUT.of(name)) for name in names)
     if any(split and Tables.DECISIONS.of(recipe.dataset) in split.inputs for split in splits):
-        return copy.replace(recipe, duplicates=replace(recipe.duplicates, gate=ALL_GATE))
+        return copy.replace(recipe, is_compared=True)
     return recipe
 
 
-def _compares_images(recipe: ScoreSettings, samples: Sequence[TableRecord]) -> bool:
-    """Return whether a dataset has a split or drops, or has needed the hashes before."""
-    if recipe.hold_out or (samples[0].row_filter.amended_for and list_drops(recipe)):
+def needs_image_hashes(recipe: ScoreSettings, samples: Sequence[TableRecord]) -> bool:
+    """Return whether a dataset needs the group `IMAGE_HASHES`, or has needed it before."""
+    modality = recipe.modality
+    first_columns = score_schemas(recipe)[0].names if recipe.scores else ()
+    has_own_hashes = modality.image_names_in == "uri" and "phash" in first_columns
+    if modality.image_names_in is None or (has_own_hashes and not _states_gate(recipe.scores[0])):
+        return False
+    has_drops = modality.has_captions and samples[0].row_filter.amended_for and list_drops(recipe)
+    if recipe.hold_out or recipe.is_compared or has_drops:
         return True
     decisions = load_record(recipe.storage, Tables.DECISIONS.of(recipe.dataset))
     tables = decisions.inputs if decisions else ()
-    return any(parse_table(table).group == IMAGE_HASHES.name for table in tables)
+    return any(parse_table(table).group == IMAGE_HASHES for table in tables)
+
+
+def _states_gate(group: ScoreGroup) -> bool:
+    return group.gate not in (None, RULES_GATE)
 
 
 def gate_sql(recipe: ScoreSettings, source: Source, group: ScoreGroup | None) -> str | None:
@@ -82,7 +71,7 @@ def gate_sql(recipe: ScoreSettings, source: Source, group: ScoreGroup | None) ->
     may_be_kept = may_keep_sql(skipping_rules(recipe, group))
     if may_be_kept and _identifies_images(recipe, group) and list_drops(recipe):
         may_be_kept += f" OR {OVERRIDE} = 'drop'"
-    stated = group.gate if group and group.gate != RULES_GATE else None
+    stated = group.gate if group and _states_gate(group) else None
     if stated and may_be_kept:
         return f"({stated}\n) AND ({may_be_kept})"
     return stated or may_be_kept
@@ -99,7 +88,7 @@ def skipping_rules(recipe: ScoreSettings, group: ScoreGroup | None) -> tuple[Rul
     position = recipe.scores.index(group) if group else 0
     if position <= _find_last_compared(recipe) and _needs_rejected_samples(recipe):
         is_narrowed = recipe.duplicates is not None and recipe.duplicates.gate == RULES_GATE
-        return recipe.decide.early_rules if is_narrowed else ()
+        return recipe.decide.early_rules if is_narrowed and not has_split(recipe) else ()
     if group is None or group.gate != RULES_GATE:
         return recipe.decide.early_rules
     return known_rules(recipe, rule_columns(*score_schemas(recipe)[:position]).names)
@@ -115,6 +104,11 @@ def known_rules(recipe: ScoreSettings, columns: Iterable[str]) -> tuple[Rule, ..
     return tuple(takewhile(lambda rule: rule.keep is not None and rule.columns <= known, rules))
 
 
+def has_split(recipe: ScoreSettings) -> bool:
+    """Return whether a split or `exclude` relates samples, which `duplicates.gate` cannot limit."""
+    return bool(recipe.hold_out) or recipe.is_compared
+
+
 def _needs_rejected_samples(recipe: ScoreSettings) -> bool:
     """Return whether the validation split or the duplicates ask for all samples."""
     # Another dataset or an earlier run may have kept them, and their copies must get the same role.
@@ -125,7 +119,8 @@ def _needs_rejected_samples(recipe: ScoreSettings) -> bool:
         return False
     rules = (*recipe.decide.rules, *recipe.caption_rules)
     counts_copies = any(name.endswith(GROUP_COUNTS) for rule in rules for name in rule.columns)
-    return duplicates.gate == ALL_GATE or duplicates.prefers_source or counts_copies
+    has_all = duplicates.gate == ALL_GATE or recipe.is_compared
+    return has_all or duplicates.prefers_source or counts_copies
 
 
 def _find_last_compared(recipe: ScoreSettings) -> int:

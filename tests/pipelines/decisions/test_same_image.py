@@ -12,8 +12,10 @@ from PIL import Image
 
 import nextscale
 from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.perceptual_hash import THUMBNAIL_BYTES
-from nextscale.pipelines.decisions.copies import HASHED, find_copies, register_images
+from nextscale.pipelines.decisions.copies import find_copies
+from nextscale.pipelines.decisions.hashed_images import IMAGES, register_images
 from tests.pipelines.projects import (
     COPY_RULE,
     command,
@@ -47,15 +49,13 @@ def sections(request):
 
 def save_images(folder, numbers, suffix="png", side=96):
     for number in numbers:
-        # These patterns have so little detail that the default quality changes up to 6 bits.
-        save_image(f"{folder}/{number}.{suffix}", number, side, f"Colours {number}", quality=98)
+        save_image(f"{folder}/{number}.{suffix}", number, side, f"Colours {number}", quality=75)
 
 
 def save_recoloured(source, target):
     """Write another image with the perceptual hash of a file, like a product in another colour."""
     luma, blue, red = Image.open(source).convert("YCbCr").split()
-    tinted = Image.merge("YCbCr", [luma, blue.point(lambda value: value + 25), red])
-    tinted.convert("RGB").save(target)
+    Image.merge("YCbCr", [luma, red, blue]).convert("RGB").save(target)
     Path(target).with_suffix(".txt").write_text("Other colours")
 
 
@@ -79,20 +79,24 @@ def save_mixture(name, recipes, **settings):
 def test_the_search_finds_the_pairs_that_comparing_all_with_all_finds():
     random = np.random.default_rng(0)
     originals = random.integers(0, 2**64, 3000, np.uint64)
-    flips = (random.choice(64, random.integers(7), replace=False) for _ in originals)
+    flips = (random.choice(64, random.integers(9), replace=False) for _ in originals)
     copies = originals ^ np.array([sum(1 << int(bit) for bit in bits) for bits in flips], np.uint64)
     signature = random.bytes(THUMBNAIL_BYTES)
 
     def register(con, name, hashes):
         ids = [f"{name}{number}" for number in range(len(hashes))]
-        rows = pa.table([ids, hashes, [signature] * len(hashes)], HASHED)
+        columns = {"image": ids, "phash": hashes, "signature": [signature] * len(hashes)}
+        rows = pa.table(dict.fromkeys(IMAGES.names, pa.nulls(len(ids))) | columns)
         return register_images(con, name, rows)
 
     with connect_in_memory() as con:
-        pairs = find_copies(con, register(con, "a", originals), register(con, "b", copies))
-    expected = np.argwhere(np.bitwise_count(originals[:, None] ^ copies) <= 4)
-    assert 1500 < len(expected) < 2500
+        sides = (register(con, "a", originals), register(con, "b", copies))
+        matches = find_copies(con, Storage("workspace"), *sides).to_pydict()
+    expected = np.argwhere(np.bitwise_count(originals[:, None] ^ copies) <= 6)
+    assert 2000 < len(expected) < 2700
+    pairs = zip(matches["original"], matches["image"], strict=True)
     assert sorted(pairs) == sorted((f"a{first}", f"b{second}") for first, second in expected)
+    assert set(matches["verdict"]) == {"uncertain_copy"}  # No file can be read.
 
 
 @pytest.mark.promise
@@ -110,7 +114,7 @@ def test_a_takedown_removes_present_copies_and_keeps_later_ones_out(sections):
     Path("pool/other.png").touch()  # It is read again, and its hash is on the list.
     command("curate", recipe)
     assert select(KEPT) == ["0.png", "2.png", "later/3.jpg", "other.png"]
-    assert select("SELECT reason FROM results WHERE key = 'later/1.jpg'") == ["forgotten"]
+    assert select("SELECT reason FROM results WHERE key = 'later/1.jpg'") == ["uncertain_copy"]
     assert "later/1.jpg" not in select("SELECT key FROM results WHERE width IS NOT NULL")
 
 
@@ -127,7 +131,7 @@ def test_a_takedown_keeps_an_image_out_of_conversations_unless_its_copies_may_st
     save_rows("chats/rows.jsonl", [conversation([f"{n}.jpg"], f"Image {n}.") for n in range(3)])
     command("curate", save_recipe("chats", "jsonl", media="conversation"))
     statuses = "SELECT table_row, coalesce(reason, status) FROM results WHERE dataset = 'chats'"
-    assert [status for _, status in select(statuses)] == ["forgotten", "kept", "kept"]
+    assert [status for _, status in select(statuses)] == ["uncertain_copy", "kept", "kept"]
 
 
 def test_the_takedown_of_a_plain_image_keeps_no_other_one_out():

@@ -508,7 +508,7 @@ def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
 
     # With a limit below 12 pages, the shared image counts as a logo and relates no pages.
     shutil.rmtree("workspace/held_out")
-    monkeypatch.setattr(split_roles, "MAX_SPLIT_KEYS", 11)
+    monkeypatch.setattr(split_roles, "MAX_SHARING", 11)
     assert not held_out_keys("pages", "related", hold_out=0.3)
 
 

@@ -102,7 +102,7 @@ def test_a_growing_dataset_gets_the_roles_of_a_plain_implementation(
     seed, group_bytes, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(split_roles, "GROUP_BYTES", group_bytes)
-    monkeypatch.setattr(split_roles, "MAX_SPLIT_KEYS", MAX_KEYS)
+    monkeypatch.setattr(split_roles, "MAX_SHARING", MAX_KEYS)
     check_growth(Storage(str(tmp_path)), seed)
 
 
@@ -110,13 +110,13 @@ def test_a_growing_dataset_gets_the_roles_of_a_plain_implementation(
 @pytest.mark.usefixtures("ray_session")
 def test_ray_gives_the_same_roles(tmp_path, monkeypatch):
     monkeypatch.setattr(split_roles, "_SAMPLE_BYTES", split_roles.GROUP_BYTES // 20)
-    monkeypatch.setattr(split_roles, "MAX_SPLIT_KEYS", MAX_KEYS)
+    monkeypatch.setattr(split_roles, "MAX_SHARING", MAX_KEYS)
     check_growth(Storage(str(tmp_path)), seed=0)
 
 
 def test_the_draws_of_an_interrupted_update_do_not_count(tmp_path, monkeypatch):
     monkeypatch.setattr(split_roles, "GROUP_BYTES", 8000)
-    monkeypatch.setattr(split_roles, "MAX_SPLIT_KEYS", MAX_KEYS)
+    monkeypatch.setattr(split_roles, "MAX_SHARING", MAX_KEYS)
     storage = Storage(str(tmp_path))
     rng = random.Random(0)
     draws = {}
