@@ -224,7 +224,9 @@ class ImageSearch:
                 for part, path in zip(samples.parts, samples.paths(), strict=True)
                 for start in range(0, part.num_rows, _TASK_ROWS)
             )
-            if not self._insert(tasks) and self._stored.select_rows(f"{files} LIMIT 1"):
+            hashed = f"FROM ({self._images.rows}) WHERE source = {literal(source.name)} LIMIT 1"
+            is_compared = self._insert(tasks) or self._stored.select_rows(hashed)
+            if not is_compared and self._stored.select_rows(f"{files} LIMIT 1"):
                 self.unreadable.add(source.name)
 
     def _insert(self, tasks: Iterable[tuple[Storage, Source, str, Rows]]) -> int:

@@ -42,14 +42,20 @@ def with_stored_readers(recipe: ScoreSettings) -> ScoreSettings:
 
 
 def needs_image_hashes(recipe: ScoreSettings, samples: Sequence[TableRecord]) -> bool:
-    """Return whether a dataset needs the group `IMAGE_HASHES`, or has needed it before."""
+    """Return whether a dataset needs the group `IMAGE_HASHES`, or has needed it before.
+
+    No other score describes all images of a page, a conversation or an edit. They always get the
+    group, because a takedown must find them in tags when their files are gone.
+    """
     modality = recipe.modality
+    if modality.image_names_in in ("files", "bytes") and not recipe.as_of:
+        return True
     first_columns = score_schemas(recipe)[0].names if recipe.scores else ()
     has_own_hashes = modality.image_names_in == "uri" and "phash" in first_columns
     if modality.image_names_in is None or (has_own_hashes and not _states_gate(recipe.scores[0])):
         return False
     has_drops = modality.has_captions and samples[0].row_filter.amended_for and list_drops(recipe)
-    if recipe.hold_out or recipe.is_compared or has_drops:
+    if (recipe.hold_out or recipe.is_compared or has_drops) and not recipe.as_of:
         return True
     decisions = load_record(recipe.storage, Tables.DECISIONS.of(recipe.dataset))
     tables = decisions.inputs if decisions else ()

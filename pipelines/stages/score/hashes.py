@@ -1,4 +1,4 @@
-"""The score group `IMAGE_HASHES`, which splits, drops and `exclude` add to find copies."""
+"""The score group `IMAGE_HASHES`, by which copies are found (see `gates.needs_image_hashes`)."""
 
 from dataclasses import dataclass
 from functools import cached_property

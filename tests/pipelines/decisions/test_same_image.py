@@ -168,8 +168,9 @@ def test_a_drop_reaches_copies_and_follows_a_rename_until_it_is_undone(sections)
     save_images("pool/later", [1], "webp", 80)
     command("curate", recipe)
     assert select(KEPT) == others
-    last_reasons = "SELECT DISTINCT failed_rules[-1] FROM results WHERE key LIKE '%/1.%'"
-    assert select(last_reasons) == ["override"]
+    # The first verdict is stored, and the later file has no original to be compared with.
+    last_reasons = "SELECT key, failed_rules[-1] FROM results WHERE key LIKE '%/1.%'"
+    assert select(last_reasons) == [("later/1.webp", "uncertain_copy"), ("small/1.jpg", "override")]
 
     Path("overrides.csv").write_text("1.png,drop\nsmall/1.jpg,keep\n")
     command("curate", recipe)
@@ -258,7 +259,7 @@ def test_exclude_leaves_out_the_images_that_another_dataset_has_used(suffix):
     assert packed_numbers("later") == {4, 5, 6}
 
 
-def test_a_mixture_refuses_images_without_scores_but_a_drop_hashes_them():
+def test_drops_and_mixtures_hash_the_images_of_a_recipe_without_scores():
     save_images("first", range(4))
     save_images("second", range(2))
     save_images("second/small", [1], "jpg", 64)
@@ -268,7 +269,10 @@ def test_a_mixture_refuses_images_without_scores_but_a_drop_hashes_them():
     assert select(KEPT) == ["0.png"]
     assert "stale" not in command("status", second)
     mixture = save_mixture("mix", [save_recipe("first", hold_out=0.4, **MOSAIC), second])
-    assert "`perceptual_hash`" in command("pack", mixture, status=2)
+    save_images("second/more", range(4), "jpg", 80)
+    command("pack", mixture)
+    assert packed_numbers("mix-validation")
+    assert packed_numbers("mix").isdisjoint(packed_numbers("mix-validation"))
 
 
 def test_a_dropped_file_that_is_replaced_keeps_both_images_out():

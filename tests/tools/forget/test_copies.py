@@ -9,14 +9,12 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
-from nextscale.infra.sql import catalog
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary.funnel import funnel
 from nextscale.tools.forget.forget import Request, forget_samples
 from nextscale.tools.forget.proof import find_remains
 from nextscale.tools.forget.removal import select_samples
-from nextscale.tools.reports.contact_sheets import Choice, previews
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.projects import index_clips
 from tests.pipelines.scoring import score_source
@@ -81,10 +79,9 @@ def test_identical_files_need_a_confirmation_and_stay_out_under_any_name():
     upload("dora", 0)
     # The identical files of Anna, Ben and Dora count as forgotten.
     assert outcome(recipe) == (["cem"], 3)
-    [(id_, sha256)] = query(recipe, "SELECT sample_id, sha256 FROM results WHERE key = 'dora.png'")
-    with catalog.connect(recipe.storage) as con:
-        [preview] = previews(con, recipe.sources, recipe.dataset, [Choice(id_)])
-    assert (sha256, preview.uri) == (None, None)
+    assert not query(recipe, "FROM results WHERE key = 'dora.png'")
+    stored = (path.read_bytes() for path in Path(recipe.workspace).rglob("*") if path.is_file())
+    assert not any(b"dora" in data for data in stored)
 
 
 @pytest.mark.parametrize(("choice", "kept"), [("keep_copies", ["ben"]), ("with_copies", [])])

@@ -33,13 +33,13 @@ def test_a_refusal_names_the_other_samples_and_the_reason(field, error, message)
 def test_the_plan_names_the_samples_that_will_return(tmp_path, capsys):
     storage = Storage(str(tmp_path))
     removal = replace(EMPTY, returning=NAMES)
-    forget._print_plan(storage, removal, forget.find_places(storage, removal), exports=[])
+    forget._print_plan(storage, removal, forget.find_places(storage, removal))
     assert "the next run adds photos/a.png again" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("is_verified", [False, True])
 def test_only_a_verified_result_claims_that_all_files_were_searched(capsys, is_verified):
-    forget._print_result(EMPTY, num_versions=0, is_verified=is_verified)
+    forget._print_result(EMPTY, num_versions=0, gaps=[], is_verified=is_verified)
     output = capsys.readouterr().out
     assert ("removed: no file of the workspace" in output) == is_verified
     assert ("not searched: other files" in output) != is_verified

@@ -69,9 +69,9 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
     balance = {"by": "if(key IN ('c.png', 'd.png'), 'capped', NULL)", "cap": 1}
     dataset = open_images(
         # These are the names of the images. The next arguments are the lines of overrides.csv.
-        "abcdef",
+        [*"abcdef", "gone"],
         "sample,decision,caption",
-        "unknown.png,keep",
+        "gone.png,keep",
         *(f"{name}.png, keep" for name in "abcd"),
         f"{sample_id('s', 'e.png')},drop,",
         scores=[{"name": "first", "gate": "key <> 'a.png'", "operators": ["clarity"]}],
@@ -80,6 +80,8 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
         # This caption rule rejects every sample without an override.
         captions=NOTHING,
     )
+    dataset.curate()
+    Path("data/gone.png").unlink()
     rejected = {"e": DROPPED, "f": ("rejected", "nothing")}
     assert curate(dataset) == dict.fromkeys("abcd", RESCUED) | rejected
     assert texts(dataset) == {f"The image {name}." for name in "abcd"}
@@ -92,7 +94,7 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
     # Another run counts the dropped image, and warns about the line without a sample.
     caplog.clear()
     assert dataset.curate().funnel["rejected override"] == 1
-    assert "overrides.csv, line 2: `unknown.png` matches no" in caplog.text
+    assert "overrides.csv, line 2: `gone.png` matches no" in caplog.text
     assert main(["explain", "d.yaml", "e.png"]) == 0
 
 
@@ -285,13 +287,12 @@ def test_each_run_names_the_overrides_that_have_lost_their_sample(capsys):
 
     dataset = open_images("abcd")
     dataset.curate()
-    dataset.keep("a.png")  # A drop would follow its image.
+    dataset.keep("a.png")  # A drop would still reach copies.
     dataset.drop("b.png", "c.png")
     assert not warnings_of_run()
 
-    # One image moves, and another one is taken down. The old version of `samples` then expires.
-    Path("data/moved").mkdir()
-    Path("data/a.png").rename("data/moved/a.png")
+    # One image is deleted, and another one is taken down. The old `samples` then expire.
+    Path("data/a.png").unlink()
     assert forget_samples(dataset.recipe, Request(where="key = 'b.png'"))
     first_warnings = warnings_of_run()
     lost_id = sample_id("s", "a.png")
