@@ -47,13 +47,16 @@ def prepare_tag(storage: Storage, name: str, recipe: object, overrides: Override
     return NewTag(name, freeze_recipes(os.fspath(recipe), overrides))
 
 
-def create_tag(storage: Storage, new_tag: NewTag, updated: Collection[TableRecord]) -> None:
+def create_tag(
+    storage: Storage, new_tag: NewTag, updated: Collection[TableRecord], *, copies_packs: bool
+) -> None:
     """Tag the tables that a run has ``updated``, and all that they were computed from.
 
+    ``copies_packs`` gives the tag its own shards, for packs that later runs may edit in place.
     Raises ConfigError if another command has made the tag or changed a table since the run.
     """
     name, recipes = new_tag
-    recipe, tree = next(iter(recipes.items()))
+    recipe = next(iter(recipes))
     with leases.use_workspace(storage), leases.hold(storage, f"{TAGS}/{name}", "", lambda _: None):
         forgotten.require_finished(storage)
         tags.check_new_tag(storage, name)
@@ -64,7 +67,7 @@ def create_tag(storage: Storage, new_tag: NewTag, updated: Collection[TableRecor
         pinned = []
         for record in records:
             values = asdict(record)
-            if Tables.PACKS.includes(record.table) and tree.get("kind") != "mixture":
+            if copies_packs and Tables.PACKS.includes(record.table):
                 with leases.hold(storage, record.table, record.row_spec, lambda _: None):
                     values = tags.copy_packs(storage, _reload(storage, record), str(created_unix_s))
             pinned.append(values | {"settings": record.settings})

@@ -27,7 +27,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.recipes.locate import find_scope, open_workspace
+from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import run
 from nextscale.pipelines.stages.index_sources.overrides import save_overrides
@@ -35,6 +35,7 @@ from nextscale.pipelines.summary.funnel import STALE
 from nextscale.pipelines.summary.result import RunResult
 from nextscale.tools.export.export import Export, export_dataset
 from nextscale.tools.init.init import create_recipe
+from nextscale.tools.recipe_tables import find_scope
 from nextscale.tools.reports.notebook import Report, Samples, Text
 from nextscale.tools.reports.report import write_report
 from nextscale.tools.reports.search.samples import columns_of, condition_sql

@@ -293,7 +293,8 @@ def sql(
 
     With -w, it sees all recipes of a workspace.
     """
-    from nextscale.pipelines.recipes.locate import find_scope, open_workspace
+    from nextscale.pipelines.recipes.locate import open_workspace
+    from nextscale.tools.recipe_tables import find_scope
     from nextscale.tools.reports.sql import run_query
 
     storage = open_workspace(recipe, workspace)

@@ -139,7 +139,7 @@ def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
     A table name without ``workspace`` is looked up in the workspace of the only recipe in the
     current folder. Raises ConfigError if there is no such recipe.
     """
-    from nextscale.pipelines.recipes import locate
+    from nextscale.tools import recipe_tables
 
     if workspace is None and is_recipe(name):
         name = str(recipe_path(name))
@@ -147,8 +147,8 @@ def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
         recipes = _local_recipes()
         if len(recipes) != 1:
             raise ConfigError(f"{name} is not a recipe or a path: add -w with its workspace")
-        [workspace] = recipes  # `locate.find_packs` also accepts a recipe as the workspace.
-    return locate.find_packs(name, workspace)
+        [workspace] = recipes  # A recipe can stand for its workspace.
+    return recipe_tables.find_packs(name, workspace)
 
 
 def reject_folder(name: str, values: Mapping[str, Any]) -> None:

@@ -14,9 +14,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.built_in import split_tag
-from nextscale.pipelines.recipes.locate import find_scope, workspace_path
+from nextscale.pipelines.recipes.locate import workspace_path
 from nextscale.pipelines.recipes.tagged import TODAY, freeze_recipes
 from nextscale.pipelines.summary.funnel import text_table
+from nextscale.tools.recipe_tables import find_scope
 
 MAX_ROWS = 30
 _MAX_VALUE_CHARS = 200

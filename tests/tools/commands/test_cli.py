@@ -28,8 +28,8 @@ from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.infra.tables.leases import Lease
 from nextscale.infra.user_errors import EXTRAS
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.recipes.locate import find_packs
 from nextscale.tools.commands.cli import create_commands, main
+from nextscale.tools.recipe_tables import find_packs
 from nextscale.tools.reports import sql
 from nextscale.tools.workspace import status as status_command
 
