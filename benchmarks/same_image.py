@@ -1,115 +1,155 @@
-"""How often `operators.same_image` finds a copy, and how often it confuses different images.
+"""How a run treats the copies and the lookalikes of dropped images, and what comparing costs.
 
-    python -m benchmarks.same_image FOLDER_OR_VIDEO [FOLDER_OR_VIDEO ...]
+    python -m benchmarks.same_image PHOTOS [--memes 200]
 
-Each folder contains different images. Of a video, one frame per second is compared. Plain images
-and gradients are generated. A takedown only has the hash of the removed image, and hashes later
-files at a small size. Drops, splits and `exclude` also compare thumbnails.
+Each photograph is an original, and also the template of a meme, the logo of an invoice and the
+texture of a product. Each original is dropped, and has five copies. Each of the last three kinds
+also has six lookalikes, of which three are resized and re-encoded.
 """
 
+import argparse
 import io
-import sys
-from collections.abc import Callable, Iterator
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import chdir
 from pathlib import Path
 
-import av
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageOps
 
-from nextscale.infra.image.pixels import DecodeError
-from nextscale.operators.image.perceptual_hash import perceptual_hash, tiny_thumbnail
-from nextscale.operators.image.probe import Probe
-from nextscale.operators.same_image import show_same_image
-from nextscale.pipelines.sources.contents import hash_views
+from tests.lookalikes import draw_invoice, draw_meme, draw_product, save
+from tests.pipelines.projects import COPY_RULE, command, save_recipe, select
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".webp")
+KINDS = {"meme": draw_meme, "invoice": draw_invoice, "product": draw_product}
+OUTCOMES = {"override": "called copies", "uncertain_copy": "held", None: "kept"}
+ONE_CPU = ("--num-cpus", "1")  # All work then counts as the time of this process.
+
+type Family = tuple[bytes, list[tuple[str, bytes]]]  # An original, and files with their kinds.
 
 
-def to_jpeg(image: Image.Image, quality: int = 75) -> bytes:
+def encode(image: Image.Image, format_: str = "PNG", quality: int = 95) -> bytes:
     file = io.BytesIO()
-    image.convert("RGB").save(file, "JPEG", quality=quality)
+    image.save(file, format_, quality=quality, compress_level=1)
     return file.getvalue()
 
 
-COPIES: dict[str, Callable[[Image.Image], bytes]] = {
-    "another JPEG": to_jpeg,
-    "half the size": lambda image: to_jpeg(image.resize((image.width // 2, image.height // 2))),
-}
+def degrade(image: Image.Image, random: np.random.Generator) -> bytes:
+    """Return a JPEG or WebP of quality 50 to 95, at 30% to 100% of the size."""
+    scale = random.uniform(0.3, 1)
+    resized = image.resize((round(scale * image.width), round(scale * image.height)))
+    return encode(resized, str(random.choice(["JPEG", "WEBP"])), int(random.integers(50, 96)))
 
 
-def read_files(path: Path) -> Iterator[bytes]:
-    if path.is_dir():
-        files = (file for file in sorted(path.rglob("*")) if file.suffix.lower() in SUFFIXES)
-        yield from dict.fromkeys(file.read_bytes() for file in files)
-        return
-    with av.open(str(path)) as video:
-        next_s = 0.0
-        for frame in video.decode(video=0):
-            if frame.time >= next_s:
-                next_s += 1
-                yield to_jpeg(frame.to_image(), 95)
+def read_photos(folder: Path) -> list[Image.Image]:
+    paths = (path for path in sorted(folder.iterdir()) if path.suffix.lower() in SUFFIXES)
+    photos = (ImageOps.exif_transpose(Image.open(path)).convert("RGB") for path in paths)
+    return [ImageOps.contain(photo, (640, 640)) for photo in photos]
 
 
-def create_plain_files() -> Iterator[bytes]:
-    """Yield 100 images of one colour, and 100 gradients between two colours."""
-    colours = np.random.default_rng(0).integers(0, 256, (200, 2, 3))
-    for number, (first, second) in enumerate(colours):
-        row = np.linspace(first, second if number % 2 else first, 256)
-        image = Image.fromarray(np.tile(row, (256, 1, 1)).astype(np.uint8))
-        yield to_jpeg(image.rotate(90) if number % 4 == 1 else image, 95)
+def create_families(photos: Iterable[Image.Image]) -> Iterator[Family]:
+    random = np.random.default_rng(0)
+    for photo in photos:
+        yield encode(photo), [("copy", degrade(photo, random)) for _ in range(5)]
+        for kind, draw in KINDS.items():
+            # A meme would otherwise also be a lookalike of the photograph.
+            original, *variants = (draw(number, ImageOps.mirror(photo)) for number in range(4))
+            files = [("copy", degrade(original, random)) for _ in range(5)]
+            files += [(kind, encode(image)) for image in variants]
+            files += [(kind, degrade(image, random)) for image in variants]
+            yield encode(original), files
 
 
-def describe(data: bytes) -> tuple[int, bytes]:
-    """Return the hash and the thumbnail that the scores store for a file."""
-    _, rgb = Probe().decode_file(data)
-    return perceptual_hash(rgb), tiny_thumbnail(rgb)
+def count_outcomes(families: Iterable[Family]) -> dict[str, Counter[str | None]]:
+    """Drop the originals in a run, and count the reasons of the other files by their kind."""
+    kinds = {}
+    drops = []
+    Path("pool").mkdir()
+    for number, (original, files) in enumerate(families):
+        Path(f"pool/{number}.png").write_bytes(original)
+        drops.append(f"{number}.png,drop\n")
+        for index, (kind, data) in enumerate(files):
+            kinds[f"{number}-{index}.png"] = kind
+            Path(f"pool/{number}-{index}.png").write_bytes(data)
+    Path("overrides.csv").write_text("".join(drops))
+    command("curate", save_recipe("pool", overrides="overrides.csv"), *ONE_CPU)
+
+    outcomes: dict[str, Counter[str | None]] = defaultdict(Counter)
+    for key, reason in select(
+        "SELECT key, coalesce(reason, '') FROM decisions NATURAL JOIN samples"
+    ):
+        if key in kinds:
+            outcomes[kinds[key]][reason or None] += 1
+    return outcomes
 
 
-def measure(name: str, files: Iterator[bytes]) -> str:
-    """Return the row of the table for some different images."""
-    stored = []
-    later_hashes = []
-    found = dict.fromkeys(((copy, mode) for mode in ("takedown", "others") for copy in COPIES), 0)
-    for data in files:
-        try:
-            phash, thumbnail = describe(data)
-        except DecodeError:
-            continue
-        stored.append((phash, thumbnail))
-        later_hashes.append(hash_views(data))
-        image = Image.fromarray(Probe(short_side=4096).decode_file(data)[1])
-        for copy_name, create in COPIES.items():
-            copy = create(image)
-            found[copy_name, "takedown"] += show_same_image(phash, hash_views(copy)).any()
-            other_hash, other = describe(copy)
-            found[copy_name, "others"] += show_same_image(phash, [other_hash], thumbnail, [other])[
-                0
-            ]
-
-    hashes, thumbnails = zip(*stored, strict=True)
-    owners = np.repeat(range(len(stored)), [len(views) for views in later_hashes])
-    views = np.array([phash for some in later_hashes for phash in some], np.uint64)
-    by_hash = 0
-    by_thumbnail = 0
-    for number, (phash, thumbnail) in enumerate(stored):
-        by_hash += len(set(owners[show_same_image(phash, views)]) - {number})
-        is_same = show_same_image(phash, hashes, thumbnail, thumbnails)
-        by_thumbnail += np.delete(is_same, number).sum()
-
-    count = len(stored)
-    fractions = [f"{value / count:.1%}" for value in found.values()]
-    counts = [f"{value:,}" for value in (count * (count - 1), by_hash, by_thumbnail)]
-    return f"| {name} | {count:,} | {' | '.join([*fractions, *counts])} |"
+def print_outcomes(outcomes: dict[str, Counter[str | None]]) -> None:
+    print(f"| files | number | {' | '.join(OUTCOMES.values())} |\n|---|---|---|---|---|")
+    for kind, counts in outcomes.items():
+        cells = " | ".join(str(counts[reason]) for reason in OUTCOMES)
+        print(f"| {kind} | {counts.total()} | {cells} |", flush=True)
 
 
-def main(paths: list[Path]) -> None:
-    columns = [f"{mode}: {copy}" for mode in ("takedown", "others") for copy in COPIES]
-    columns += ["ordered pairs", "takedown: confused", "others: confused"]
-    print(f"| source | images | {' | '.join(columns)} |\n{'|---' * (len(columns) + 2)}|")
-    for path in paths:
-        print(measure(path.name, read_files(path)), flush=True)
-    print(measure("plain images", create_plain_files()))
+def time_run(name: str, *overrides: str) -> float:
+    """Return the CPU seconds of `curate`."""
+    start_s = time.process_time()
+    command("curate", f"{name}.yaml", *overrides, *ONE_CPU)
+    return time.process_time() - start_s
+
+
+def time_memes(template: Image.Image, count: int) -> None:
+    """Print the time that it takes to add a split of 10% to memes of one template."""
+    name = f"memes{count}"
+    for number in range(count):
+        save(f"{name}/{number}.jpg", draw_meme(number, template), quality=90)
+    save_recipe(name, workspace=f"{name}-workspace")
+    first_s = time_run(name)
+    split_s = time_run(name, "hold_out=0.1")
+    query = "SELECT count(*) FROM held_out WHERE role <> 'validation'"
+    [num_held] = select(query, f"{name}-workspace")
+    print(f"{count} memes: {first_s:.1f} s, and {split_s:.2f} s for a split that holds {num_held}")
+
+
+def time_nights(photos: list[Image.Image], count: int) -> None:
+    """Print the time of a night that adds a tenth to random crops, without and with a split."""
+    random = np.random.default_rng(0)
+
+    def add_crops(numbers: range) -> None:
+        for number in numbers:
+            photo = photos[number % len(photos)].rotate(random.uniform(0, 360))
+            left, top = random.uniform(0.1, 0.5, 2) * photo.size
+            crop = photo.crop((left, top, left + 0.4 * photo.width, top + 0.4 * photo.height))
+            save(f"crops/{number}.jpg", crop, scale=2, quality=90)
+
+    add_crops(range(count))
+    save_recipe("crops", duplicates={}, decide={"rules": [COPY_RULE]})
+    settings = [("workspace=plain",), ("workspace=split", "hold_out=0.1")]
+    for overrides in settings:
+        time_run("crops", *overrides)
+    step = max(1, count // 10)
+    nights = []
+    for start in range(count, count + 3 * step, step):
+        add_crops(range(start, start + step))
+        nights.append([time_run("crops", *overrides) for overrides in settings])
+    plain_s, split_s = np.median(nights, axis=0)
+    print(f"a night: {plain_s:.2f} s, with a split {split_s:.2f} s, ratio {split_s / plain_s:.2f}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("photos", type=Path)
+    parser.add_argument("--memes", type=int, default=200, help="Ten times as many are timed too.")
+    arguments = parser.parse_args()
+    photos = read_photos(arguments.photos)
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        print_outcomes(count_outcomes(create_families(photos)))
+        if arguments.memes:
+            for count in (arguments.memes, 10 * arguments.memes):
+                time_memes(ImageOps.contain(photos[0], (384, 384)), count)
+            time_nights(photos, 10 * arguments.memes)
 
 
 if __name__ == "__main__":
-    main([Path(argument) for argument in sys.argv[1:]])
+    main()

@@ -195,7 +195,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     (
         "dropped",
         "dropped/<dataset>/",
-        "What the samples with the override `drop` have shown, and their copies.",
+        "What the samples with overrides have shown, and the copies of the dropped ones.",
         DROPPED,
     ),
     (

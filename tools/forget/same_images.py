@@ -17,7 +17,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.forgotten import RemovedImage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.image.image_hashes import hash_images
 from nextscale.operators.same_image import (
     MIN_BITS,
     Evidence,
@@ -46,6 +45,7 @@ from nextscale.pipelines.decisions.hashed_images import (
 )
 from nextscale.pipelines.engine.id_search import Ids, Rows, find_rows
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.sources.image_hashes import hash_images
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.sources.stored_sources import open_source, read_shown_images
 from nextscale.tools.forget.stored import Stored

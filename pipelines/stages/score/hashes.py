@@ -9,11 +9,11 @@ from nextscale.infra.schema import IMAGE_HASHES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import RowFilter, TableRecord
-from nextscale.operators.image.image_hashes import SHOWN_IMAGES, ImageHashes
 from nextscale.pipelines.decisions.columns import describe_columns, score_schema
 from nextscale.pipelines.decisions.values import VERSION
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.sources.image_hashes import SHOWN_IMAGES, ImageHashes
 from nextscale.pipelines.sources.named_images import image_places
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source

@@ -6,6 +6,7 @@ cells, tar members, arrays, images, video frames, base64, text ids and codes.
 
 import base64
 import io
+import json
 import re
 import tarfile
 from collections import defaultdict
@@ -42,6 +43,13 @@ def scan(*folders: Path) -> dict[Marker, list[Path]]:
                 for marker in find_in_file(path.read_bytes()):
                     files[marker].append(path)
     return dict(files)
+
+
+def list_current_shards(table: str) -> list[Path]:
+    """Return what a plain ``*.tar`` gives in the current folders of some packs."""
+    record = Path(table, "_table.json")
+    parts = json.loads(record.read_text())["parts"] if record.exists() else ()
+    return [path for part in parts for path in Path(table, part["file"]).parent.glob("*.tar")]
 
 
 @lru_cache(maxsize=20_000)  # Most files stay the same from one step to the next.

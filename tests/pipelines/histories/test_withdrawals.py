@@ -2,7 +2,6 @@
 
 import hashlib
 import io
-import json
 import random
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from PIL import Image, ImageChops
 from tests.pipelines.histories import media, scanner
 from tests.pipelines.histories.driver import small_limits
 from tests.pipelines.histories.inputs import family_of
+from tests.pipelines.histories.scanner import list_current_shards
 from tests.pipelines.projects import command, save_recipe, save_rows, select
 from tests.tiers import nightly_except
 
@@ -133,13 +133,6 @@ class History:
     def check_withdrawn(self, families):
         files = [*Path("workspace/packs").rglob("*.tar"), *Path("export").rglob("*")]
         assert find_families(files).isdisjoint(families)
-
-
-def list_current_shards(table):
-    """Return what a plain ``*.tar`` gives in the current folders of some packs."""
-    record = Path(table, "_table.json")
-    parts = json.loads(record.read_text())["parts"] if record.exists() else ()
-    return [path for part in parts for path in Path(table, part["file"]).parent.glob("*.tar")]
 
 
 def find_families(paths):
