@@ -1,6 +1,6 @@
 """How a run treats the copies and the lookalikes of dropped images, and what comparing costs.
 
-    python -m benchmarks.same_image PHOTOS [--memes 200]
+    python -m benchmarks.same_image PHOTOS [--count N] [--memes 200]
 
 Each photograph is an original, and also the template of a meme, the logo of an invoice and the
 texture of a product. Each original is dropped, and has five copies. Each of the last three kinds
@@ -141,8 +141,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("photos", type=Path)
     parser.add_argument("--memes", type=int, default=200, help="Ten times as many are timed too.")
+    parser.add_argument("--count", type=int, help="The number of photographs. Default: all.")
     arguments = parser.parse_args()
-    photos = read_photos(arguments.photos)
+    photos = read_photos(arguments.photos)[: arguments.count]
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         print_outcomes(count_outcomes(create_families(photos)))
         if arguments.memes:

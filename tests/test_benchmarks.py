@@ -210,7 +210,9 @@ CASES = {
         needs=("siglip2",),
     ),
     "ray_overhead": Case("ray_overhead 2000 1", r"2,000 images of 128(?s:.*)\nratio +#"),
-    "same_image": Case("same_image <photo> --memes 0", r"\| meme \| 6 \| 0 \| # \| # \|"),
+    "same_image": Case(
+        "same_image <jpegs> --count 1 --memes 0", r"\| product \| 6 \| 0 \| 0 \| 6 \|"
+    ),
     "self_correction": Case(
         "self_correction '' <jpegs> 64", r"4 photographs at level 64(?s:.*)# dB  default"
     ),

@@ -531,10 +531,11 @@ def decisions_sql(storage: Storage, decision: Decision, failures: list[str]) -> 
     parts = decision.parts
     base = scores_and_topic_sql(storage, parts)
     is_dropped = has_override_sql(storage, parts, "drop")
-    copies = "SELECT '' AS sample_id, '' AS _copy_reason WHERE false"
-    if decision.dropped and decision.dropped.parts:
-        rows = f"{scan(storage, decision.dropped)} WHERE name_hash IS NULL"
-        copies = f"SELECT sample_id, reason AS _copy_reason FROM {rows}"
+    copies = "SELECT '' AS sample_id, '' AS reason, '' AS name_hash WHERE false"
+    if decision.dropped and decision.dropped.parts:  # A preview may get a table without reasons.
+        copies += f" UNION ALL BY NAME FROM {scan(storage, decision.dropped)}"
+    reason = f"coalesce(reason, '{OVERRIDE}') AS _copy_reason"
+    copies = f"SELECT sample_id, {reason} FROM ({copies}) WHERE name_hash IS NULL"
     base = f"FROM ({base}) LEFT JOIN ({copies}) USING (sample_id)"
     base = f"SELECT *, ({is_dropped}) AS _is_dropped FROM ({base})"
     # A rule may keep a copy from being read and recognised, so the rules come before that reason.

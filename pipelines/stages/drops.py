@@ -80,6 +80,9 @@ def follow_drops(run: Run[FilterSettings], scored: Scored) -> TableRecord | None
             hide_table(recipe.storage, table)
         return None
 
+    if recipe.storage.as_of and load_record(recipe.storage, table) is None:
+        return None
+
     # A page or a conversation is more than its images, and one frame does not describe a clip.
     modality = recipe.modality
     hashed = [

@@ -8,9 +8,9 @@ import pytest
 import nextscale
 from nextscale.examples.own_tokenizer import MosaicNetwork
 from nextscale.tools.workspace.status import status
-from tests.pipelines.projects import command
+from tests.pipelines.projects import command, exported_texts, save_recipe, select
 from tests.upgrades import earlier_workspace as earlier
-from tests.upgrades.stand_in import SCORED_KEYS
+from tests.upgrades.stand_in import SCORED_KEYS, draw_pattern
 
 pytestmark = pytest.mark.usefixtures("facts", "without_summaries")
 
@@ -37,11 +37,29 @@ def test_both_tags_have_their_rows_and_packs_without_the_forgotten_sample(facts)
         assert f"Alt text {earlier.FORGOTTEN_IN_TAGS}" not in list_captions(tag)
 
 
+@pytest.mark.parametrize("format_number", [11])
 @pytest.mark.parametrize("recipe", [*earlier.FINISHED, "reviewed", "notes"])
 def test_no_table_of_the_newest_archive_is_outdated(recipe):
     states = status(nextscale.load_recipe(f"{recipe}.yaml"))
     outdated = {state.table for state in states if state.state != "done"}
     assert not {table for table in outdated if not table.startswith("train")}
+
+
+@pytest.mark.integration
+def test_an_earlier_tag_can_be_exported():
+    tagged = f"reviewed.yaml@{earlier.DATASET_TAG}"
+    command("export", tagged, "--format", "folder", "--output", "export")
+    assert earlier.CORRECTED_CAPTION in exported_texts()
+
+
+@pytest.mark.integration
+def test_an_earlier_takedown_holds_later_copies(server):
+    Path("copies").mkdir()
+    for number in (earlier.FORGOTTEN_IN_TAGS, 63):
+        draw_pattern(number, side=96).resize((80, 80)).save(f"copies/{number}.jpg")
+    command("curate", save_recipe("copies"))
+    held = select("SELECT key, reason FROM results WHERE reason LIKE '%copy' AND key LIKE '%.jpg'")
+    assert held == [(f"{earlier.FORGOTTEN_IN_TAGS}.jpg", "uncertain_copy")]
 
 
 @pytest.mark.integration

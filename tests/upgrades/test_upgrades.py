@@ -42,7 +42,7 @@ def select_photo(columns, number):
     return select(f"SELECT {columns} FROM results WHERE key LIKE '%/{number:05d}'")
 
 
-@pytest.mark.parametrize("format_number", [7, 9, 10])
+@pytest.mark.parametrize("format_number", [7, 9, 10, 11])
 @pytest.mark.parametrize("dataset", earlier.FINISHED)
 @pytest.mark.promise
 def test_a_finished_dataset_keeps_its_paid_results(dataset, facts, server):
