@@ -74,7 +74,8 @@ def count_outcomes(families: Iterable[Family]) -> dict[str, Counter[str | None]]
             kinds[f"{number}-{index}.png"] = kind
             Path(f"pool/{number}-{index}.png").write_bytes(data)
     Path("overrides.csv").write_text("".join(drops))
-    command("curate", save_recipe("pool", overrides="overrides.csv"), *ONE_CPU)
+    documents = {"level": 64, "allow_no_text": True}
+    command("curate", save_recipe("pool", overrides="overrides.csv", documents=documents), *ONE_CPU)
 
     outcomes: dict[str, Counter[str | None]] = defaultdict(Counter)
     for key, reason in select(

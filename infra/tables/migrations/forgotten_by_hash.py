@@ -3,7 +3,6 @@
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import CONTENT_HASHES, FORGOTTEN
-from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.migrations.dropout import ParallelMap
@@ -22,7 +21,8 @@ def reread_forgotten(storage: Storage, parallel_map: ParallelMap) -> None:
     for source in storage.names(Tables.SCORES):
         for group in storage.names(Tables.SCORES.of(source)):
             for record in load_versions(storage, Tables.SCORES.of(source, group)).values():
-                if CONTENT_HASHES.name in score_names(record):
+                columns = (name for name, *_ in record.metadata.get("columns", ()))
+                if CONTENT_HASHES.name in columns:
                     pairs = zip(record.parts, record.paths(), strict=True)
                     paths.update(path for part, path in pairs if part.num_failed)
     found = parallel_map(_list_forgotten, ((storage, path) for path in sorted(paths)))
