@@ -160,25 +160,36 @@ class Sketches:
         side = math.isqrt(luma.size)
         edges = cv2.morphologyEx(luma.reshape(side, side), cv2.MORPH_GRADIENT, np.ones((3, 3)))
         tolerance = (_EDGE_FRACTION * edges.ravel()).astype(np.uint8)
-
-        def find_largest(first: Levels, second: Levels) -> Levels:
-            differences = np.maximum(first, second) - np.minimum(first, second)
-            return np.asarray((np.maximum(differences, tolerance) - tolerance).max(axis=1))
-
-        # Giving a cell the other image's level of the same rank undoes any curve of brightness.
-        # That fails from an image with clipped highlights, so the better direction counts.
-        levels = self._sorted[rows]
-        forward = find_largest(levels[:, own_ranks], self._luma[rows])
-        backward = find_largest(own_sorted[self._ranks[rows]], luma)
         slack = np.minimum(np.abs(self._means[rows] - luma.mean()), _MAX_SLACK)
-        is_other = np.minimum(forward, backward) > _OTHER_THUMBNAIL + slack
+
+        def differ_in(subset: NDArray[np.intp], cells: NDArray[np.intp]) -> NDArray[np.bool_]:
+            """Return for some of the ``rows`` whether any of their ``cells`` [n, k] differs."""
+            others = rows[subset, None]
+            # Giving a cell the other image's level of the same rank undoes any curve of brightness.
+            # That fails from an image with clipped highlights, so the better direction counts.
+            forward = _subtract(self._sorted[others, own_ranks[cells]], self._luma[others, cells])
+            backward = _subtract(own_sorted[self._ranks[others, cells]], luma[0, cells])
+            largest = ((item - tolerance[cells]).max(axis=1) for item in (forward, backward))
+            return np.asarray(np.minimum(*largest) > _OTHER_THUMBNAIL + slack[subset])
+
+        # The one cell that differs most rules out nearly all memes of a template.
+        peaks = cv2.absdiff(self._luma[rows], luma.repeat(len(rows), axis=0)).argmax(axis=1)
+        is_other = differ_in(np.arange(len(rows)), peaks[:, None])
+        remaining = np.flatnonzero(~is_other)
+        is_other[remaining] = differ_in(remaining, np.arange(luma.size)[None])
 
         remaining = np.flatnonzero(~is_other)
-        brightening = np.abs(levels[remaining].astype(np.int16) - own_sorted).max(axis=1)
-        colours = _measure_recolouring(chroma, self._chroma[rows[remaining]])
-        has_other_colours = colours > _OTHER_CHROMA + slack[remaining]
-        is_other[remaining] = has_other_colours | (brightening > _MAX_BRIGHTENING)
-        return np.asarray(is_other)
+        if len(remaining):
+            brightening = _subtract(self._sorted[rows[remaining]], own_sorted).max(axis=1)
+            colours = _measure_recolouring(chroma, self._chroma[rows[remaining]])
+            has_other_colours = colours > _OTHER_CHROMA + slack[remaining]
+            is_other[remaining] = has_other_colours | (brightening > _MAX_BRIGHTENING)
+        return is_other
+
+
+def _subtract(first: Levels, second: Levels) -> NDArray[np.int16]:
+    """Return the absolute differences of levels."""
+    return np.abs(first.astype(np.int16) - second)
 
 
 def _split_sketches(sketches: Sequence[bytes]) -> tuple[Levels, Levels]:

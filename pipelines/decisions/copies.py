@@ -99,6 +99,8 @@ def find_copies(
         may_store: Whether new verdicts are stored.
     """
     similar = _join_hashes(con, wanted, searched)
+    if not similar:
+        return MATCHES.empty_table()
     originals = list_candidates(con, wanted.where("phash IN (SELECT original FROM similar_hashes)"))
     images = list_candidates(con, searched.where("phash IN (SELECT phash FROM similar_hashes)"))
 
@@ -190,8 +192,6 @@ def _compare_signatures(
     with_others: bool,
 ) -> Iterator[tuple[str, str, Verdict | None]]:
     """Yield an image, an original and their verdict, which is None if pixels must decide."""
-    if not images:
-        return
     indices_by_hash = defaultdict(list)
     for index, original in enumerate(originals):
         indices_by_hash[original.phash].append(index)

@@ -1,5 +1,6 @@
 """A workspace of commit 756cfc08, with two tags and a later takedown, opens whole."""
 
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -7,6 +8,9 @@ import pytest
 
 import nextscale
 from nextscale.examples.own_tokenizer import MosaicNetwork
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.sources.stored_sources import open_source, read_shown_images
 from nextscale.tools.workspace.status import status
 from tests.pipelines.projects import command, exported_texts, save_recipe, select
 from tests.upgrades import earlier_workspace as earlier
@@ -45,6 +49,18 @@ def test_no_table_of_the_newest_archive_is_outdated(recipe):
     assert not {table for table in outdated if not table.startswith("train")}
 
 
+@pytest.mark.parametrize("format_number", [7, "10-tags"])
+def test_earlier_sources_are_read_without_their_recipes():
+    storage = Storage("workspace")
+    for name, num_images in {"photos": 1, "painted": 1, "edits": 2}.items():
+        samples = storage.read_table(load_record(storage, f"samples/{name}").path(0))
+        samples = samples.filter(samples["error"].is_null())
+        [moved] = nextscale.load_recipe(f"{name}.yaml").sources
+        source = replace(open_source(storage, name), path=moved.path)
+        for _, files in read_shown_images(source, samples):
+            assert len(list(filter(None, files))) == num_images
+
+
 @pytest.mark.integration
 def test_an_earlier_tag_can_be_exported():
     tagged = f"reviewed.yaml@{earlier.DATASET_TAG}"
@@ -56,10 +72,11 @@ def test_an_earlier_tag_can_be_exported():
 def test_an_earlier_takedown_holds_later_copies(server):
     Path("copies").mkdir()
     for number in (earlier.FORGOTTEN_IN_TAGS, 63):
-        draw_pattern(number, side=96).resize((80, 80)).save(f"copies/{number}.jpg")
+        draw_pattern(number, side=192).save(f"copies/{number}.png")
+        Path(f"copies/{number}.txt").write_text("A copy")
     command("curate", save_recipe("copies"))
-    held = select("SELECT key, reason FROM results WHERE reason LIKE '%copy' AND key LIKE '%.jpg'")
-    assert held == [(f"{earlier.FORGOTTEN_IN_TAGS}.jpg", "uncertain_copy")]
+    held = select("SELECT key, reason FROM results WHERE reason LIKE '%copy' AND source = 'copies'")
+    assert held == [(f"{earlier.FORGOTTEN_IN_TAGS}.png", "uncertain_copy")]
 
 
 @pytest.mark.integration
