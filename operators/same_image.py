@@ -291,19 +291,40 @@ def mark_difference(original: Evidence, lookalike: Evidence) -> bytes:
     """Return a *mark*: a patch of 8 x 8 cells of a lookalike, where it differs most.
 
     When the original is gone, the lookalike still has this patch in any encoding, and no copy of
-    the original has it. Both images need their pixels.
+    the original has it. The lookalike needs its pixels. Both need thumbnails if the original's file
+    is gone already.
     """
-    planes = lookalike.marked_planes
-    differences = cv2.subtract(original.marked_planes, planes, dtype=cv2.CV_32F)
-    # A blurred or brightened copy differs a little everywhere, which must not choose the place.
+    if original.rgb is None:
+        lumas, _ = _split_sketches([original.sketch, lookalike.sketch])
+        differences = _subtract(lumas[0], lumas[1]).reshape(32, 32)
+        top, left = (_PATCH_SIDE * index for index in _locate_largest(differences))
+        distance = float(_PATCH_SIDE * differences.max())  # A patch is one cell of a thumbnail.
+    else:
+        top, left = _locate_patch(original.marked_planes, lookalike.marked_planes)
+        distance = cv2.norm(
+            *(_cut(item.marked_planes, top, left) for item in (original, lookalike))
+        )
+    head = _MARK_HEAD.pack(top, left, int(_MARK_TOLERANCE * distance))
+    return head + _cut(lookalike.marked_planes, top, left).tobytes()
+
+
+def _locate_patch(first: Levels, second: Levels) -> tuple[int, int]:
+    """Return the top and the left of the patch in which two images differ most."""
+    differences = cv2.subtract(first, second, dtype=cv2.CV_32F)
+    # A blurred or brightened image differs a little everywhere, which must not choose the place.
     differences -= np.array(cv2.mean(differences)[:3], np.float32)
     smooth = np.square(cv2.blur(differences, (2, 2))).sum(axis=2)
     sums = cv2.boxFilter(smooth, -1, (_PATCH_SIDE, _PATCH_SIDE), anchor=(0, 0), normalize=False)
-    sums = sums[: 1 - _PATCH_SIDE, : 1 - _PATCH_SIDE]
-    top, left = map(int, np.unravel_index(sums.argmax(), sums.shape))
-    place = np.s_[top : top + _PATCH_SIDE, left : left + _PATCH_SIDE]
-    distance = cv2.norm(original.marked_planes[place], planes[place])
-    return _MARK_HEAD.pack(top, left, int(_MARK_TOLERANCE * distance)) + planes[place].tobytes()
+    return _locate_largest(sums[: 1 - _PATCH_SIDE, : 1 - _PATCH_SIDE])
+
+
+def _locate_largest(values: ArrayLike) -> tuple[int, int]:
+    row, column = np.unravel_index(np.argmax(values), np.shape(values))
+    return int(row), int(column)
+
+
+def _cut(planes: Levels, top: int, left: int) -> Levels:
+    return planes[top : top + _PATCH_SIDE, left : left + _PATCH_SIDE]
 
 
 def _has_mark(planes: Levels, marks: Sequence[bytes]) -> bool:

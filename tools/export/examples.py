@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import compress
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -19,8 +20,9 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.cards import URL_SECRETS
 from nextscale.infra.errors import StorageError
-from nextscale.infra.schema import CHOICES, digest
+from nextscale.infra.schema import CHOICES, UNCERTAIN_COPY, digest
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.columns import without_pack_limits
 from nextscale.operators.metadata_fields import parse_metadata
@@ -183,6 +185,11 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     for path in inputs.held_out:
         for sample_id, row in read(path, "role").items():
             held_out_roles[sample_id] = row["role"]
+
+    # A tag's decisions do not show that a later takedown holds a sample.
+    if inputs.storage.as_of:
+        counts = forgotten.count_rereads(inputs.storage, samples)
+        held_out_roles |= dict.fromkeys(compress(samples, counts), UNCERTAIN_COPY)
 
     exported = {}
     for sample_id, sample in samples.items():

@@ -269,7 +269,7 @@ def _mark_lookalikes(
     def read(image: str) -> Evidence:
         if image not in evidence:
             data = read_file(image, files[image][1])
-            evidence[image] = Evidence(rgb=read_pixels(data) if data else None)
+            evidence[image] = Evidence(files[image][0], read_pixels(data) if data else None)
         return evidence[image]
 
     marks = []
@@ -277,6 +277,7 @@ def _mark_lookalikes(
         colours = Evidence(reduce_to_colours(files[original][0]))
         if compare_images(colours, Evidence(files[image][0])) == Verdict.OTHER:
             continue
-        if read(original).rgb is not None and read(image).rgb is not None:
+        is_known = read(original).rgb is not None or (files[original][0] and files[image][0])
+        if is_known and read(image).rgb is not None:
             marks.append((original, mark_difference(read(original), read(image))))
     return marks

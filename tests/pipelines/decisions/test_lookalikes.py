@@ -12,7 +12,14 @@ import nextscale
 from nextscale.infra.tables.image_logs import register_logs
 from nextscale.pipelines.decisions import copies
 from tests.lookalikes import draw_invoice, draw_meme, draw_pattern, draw_product, save
-from tests.pipelines.projects import command, conversation, save_recipe, save_rows, select
+from tests.pipelines.projects import (
+    command,
+    conversation,
+    exported_texts,
+    save_recipe,
+    save_rows,
+    select,
+)
 
 PACKED = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "max_lost": 1}
 PACKED |= {"pack": {"outdated": "remove"}}
@@ -91,11 +98,13 @@ def test_later_lookalikes_of_a_removed_image_are_held_until_a_person_keeps_them(
     assert read_reasons() == {"later/0.jpg": "uncertain_copy"}
 
 
-@pytest.mark.parametrize("draw", [draw_meme, draw_invoice])
-def test_a_takedown_keeps_lookalikes_also_when_their_files_are_recompressed(draw):
+@pytest.mark.parametrize(("draw", "is_deleted"), [(draw_meme, True), (draw_invoice, False)])
+def test_a_takedown_keeps_lookalikes_also_when_their_files_are_recompressed(draw, is_deleted):
     save_all("pool", draw, range(4), compress_level=1)
     recipe = save_recipe("pool", max_lost=1)
     command("curate", recipe)
+    if is_deleted:
+        Path("pool/0.png").unlink()
     command("forget", recipe, *FIRST, "--with-copies", "--verify")
 
     save("pool/1.png", draw(1), compress_level=9)
@@ -110,10 +119,12 @@ def test_a_takedown_holds_an_uncertain_copy_and_does_not_delete_it():
     save("pool/9.png", draw_pattern(0).point(lambda level: level + 15))
     Path("overrides.csv").touch()
     recipe = save_recipe("pool", overrides="overrides.csv", **PACKED)
-    command("pack", recipe)
+    command("pack", recipe, "--tag", "v1")
     assert "pool/9.png" in command("forget", recipe, *FIRST, status=2)
     assert "holds pool/9.png" in command("forget", recipe, *FIRST, "--with-copies", "--verify")
     assert packed_numbers("pool-64") == {1, 2}
+    command("export", f"{recipe}@v1", "--format", "folder", "--output", "export")
+    assert exported_texts() == ["The image 1", "The image 2"]
 
     command("pack", recipe)
     assert read_reasons() == {"9.png": "uncertain_copy"}
