@@ -307,9 +307,9 @@ def test_curate_sql_export_and_forget_work_on_every_store(run, workspace, scheme
     assert "kept=4" in run("sql", count_query)
     for command in ("status", "export", "workspace gc"):
         run(command)
-    output = run("forget", "--where", "key LIKE '%0003%'", "--verify")
-    # Only for Google and Azure, a warning about soft delete precedes the result.
-    assert ("soft delete" in output.partition("removed:")[0]) == (scheme in ("gs", "az"))
+    # Only Google's buckets have soft delete by default.
+    output = run("forget", "--where", "key LIKE '%0003%'", "--verify", status=int(scheme == "gs"))
+    assert ("soft delete" in output) == (scheme == "gs")
     # One of the 4 images was removed.
     assert "kept=3" in run("sql", count_query)
 

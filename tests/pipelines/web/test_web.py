@@ -214,6 +214,8 @@ def test_ray_gives_the_same_tables_and_the_documents_become_tokens(
         "samples/b",
         "scores/a/pages",
         "scores/b/pages",
+        "scores/a/image_hashes",
+        "scores/b/image_hashes",
         "duplicates/pages/exact",
         "decisions/pages",
         "documents/pages",
@@ -246,8 +248,8 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(web: Path, tmp_path:
         curate(recipe, run=run)
         return list(computed_tables)
 
-    # Both sources have samples and scores. The dataset has duplicates, decisions and documents.
-    assert len(recomputed_tables(recipe)) == 7
+    # Both sources have samples, scores and hashes. The dataset has three further tables.
+    assert len(recomputed_tables(recipe)) == 9
     assert recomputed_tables(recipe) == []
 
     # Removing the first rule, which requires an image, keeps the samples and the scores.
