@@ -144,13 +144,14 @@ assert main(["report", "programs.yaml", "-o", "report.html"]) == 0
 
 
 def test_a_new_modality_is_one_folder_and_changes_no_other_file(tmp_path):
-    copy = copy_product(tmp_path / "product")
+    copy = copy_product(tmp_path / "product", without=["lab"])
     shutil.copytree(ROOT / "examples/programs", copy / "pipelines/programs")
     kept = {"add.py": "def add(a, b):\n    return a + b", "main.c": "int main() { return 0; }"}
     others = {"twin.py": kept["add.py"], "stub.py": "pass", "logo.png": "not read"}
     (tmp_path / "code").mkdir()
     for name, content in (kept | others).items():
         (tmp_path / "code" / name).write_text(content)
+    (tmp_path / "code/latin.c").write_text("/* café */ int other() { return 1; }", "latin-1")
 
     run_copy(copy, ADD_PROGRAMS, tmp_path)
 

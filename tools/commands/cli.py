@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from difflib import get_close_matches
 from functools import cache
+from importlib.util import find_spec
 from itertools import takewhile
 from typing import Annotated, Any, cast
 
@@ -116,7 +117,8 @@ def create_commands() -> TyperGroup:
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     )
     app.callback()(_options)
-    lab_commands: dict[str, Commands] = pkgutil.resolve_name(LAB_COMMANDS)
+    has_lab = find_spec("nextscale.lab") is not None
+    lab_commands: dict[str, Commands] = pkgutil.resolve_name(LAB_COMMANDS) if has_lab else {}
     for title, commands in SECTIONS.items():
         for command in (*commands, *lab_commands.get(title, ())):
             app.command(cls=Command, rich_help_panel=title)(command)
