@@ -41,6 +41,7 @@ def test_both_tags_have_their_rows_and_packs_without_the_forgotten_sample(facts)
         assert f"Alt text {earlier.FORGOTTEN_IN_TAGS}" not in list_captions(tag)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format_number", [11])
 @pytest.mark.parametrize("recipe", [*earlier.FINISHED, "reviewed", "notes"])
 def test_no_table_of_the_newest_archive_is_outdated(recipe):

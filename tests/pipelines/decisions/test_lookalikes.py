@@ -20,6 +20,7 @@ from tests.pipelines.projects import (
     save_rows,
     select,
 )
+from tests.tiers import nightly_except
 
 PACKED = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "max_lost": 1}
 PACKED |= {"pack": {"outdated": "remove"}}
@@ -253,7 +254,7 @@ def test_a_takedown_reaches_a_tagged_copy_whose_file_was_replaced():
     assert packed_numbers("pool-64") == {1, 5}
 
 
-@pytest.mark.parametrize("change", ["deleted", "replaced"])
+@pytest.mark.parametrize("change", nightly_except(["deleted", "replaced"], "replaced"))
 def test_a_blocklist_reaches_a_tagged_file_that_is_gone(change):
     save_all("pool", draw_pattern, range(3))
     recipe = save_recipe("pool", **PACKED)
@@ -342,7 +343,7 @@ def test_the_id_of_a_row_only_drops_this_row_also_after_a_rename():
     assert curate("new.png", ["Good", "Fine"]) == ["Fine", "Good"]
 
 
-@pytest.mark.parametrize("gate", ["rules", "key LIKE 'new/%'"])
+@pytest.mark.parametrize("gate", nightly_except(["rules", "key LIKE 'new/%'"], "rules"))
 def test_no_gate_of_the_duplicates_lets_validation_data_into_training(gate):
     save_all("pool/old", draw_pattern, range(8))
     recipe = save_recipe("pool", hold_out=0.4, duplicates={"gate": gate}, **PACKED)

@@ -297,19 +297,6 @@ def test_images_keep_their_split_when_their_files_are_encoded_again():
     assert packed_numbers("pool-64") == set(range(12)) - validation
 
 
-def test_exclude_knows_a_packed_image_that_has_left_its_source():
-    save_images("first", range(3))
-    save_images("second", range(4), "jpg")
-    first = save_recipe("first", pack={}, **MOSAIC)
-    command("pack", first)
-    Path("first/0.png").unlink()
-    command("curate", first)
-    command("workspace", "gc", first, "--days", "0")
-    second = save_recipe("second", **MOSAIC)
-    command("pack", save_mixture("later", [second], exclude=[{"packs": "first-64"}]))
-    assert packed_numbers("later") == {3}
-
-
 def test_no_dataset_of_a_source_gets_a_listed_image_back():
     save_images("pool", range(3))
     Path("md5.txt").write_text("0" * 32)

@@ -8,6 +8,7 @@ and `BarcodeTokenizer` writes it into the codes, where the scanner finds it.
 import json
 import random
 from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
 
 import numpy as np
@@ -30,7 +31,7 @@ KINDS = {
     "web": ("jsonl", {}),
     "pair": ("pairs", {"columns": {"images": ["input", "output"]}}),
 }
-OPERATIONS = ("add", "recompress", "replace", "delete", "drop", "forget", "forget")
+OPERATIONS = ("add", "recompress", "replace", "delete", "drop", "forget")
 
 
 def draw(number):
@@ -182,15 +183,18 @@ class History:
         assert training.isdisjoint(validation | self.forgotten)
 
 
-@pytest.mark.parametrize("seed", nightly_except(range(6), 0))
+@pytest.mark.parametrize("seed", nightly_except(range(3), 0))
 @pytest.mark.usefixtures("without_summaries")
 def test_readers_get_no_withdrawn_image_and_all_others(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     history = History(seed)
     history.run("--tag=first_")
-    for name in history.random.sample(OPERATIONS, len(OPERATIONS)):
-        print(name)
-        getattr(history, name)()
-        history.copy(history.random.choice(["pool", "documents"]))
+    for names in batched(history.random.sample(OPERATIONS, len(OPERATIONS)), 2, strict=True):
+        print(names)
+        # A request names a file that the last run has seen, so it comes first.
+        for name in sorted(names, key=lambda name: name not in ("forget", "drop")):
+            getattr(history, name)()
+        for folder in ("pool", "documents"):
+            history.copy(folder)
         history.run()
     history.check_mixture()

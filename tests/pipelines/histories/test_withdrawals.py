@@ -147,7 +147,7 @@ def find_markers(data):
     return scanner.find_in_file(data)
 
 
-@pytest.mark.parametrize("seed", nightly_except(range(12), 0, 1))
+@pytest.mark.parametrize("seed", nightly_except(range(12), 1))
 def test_no_reader_gets_a_withdrawn_or_held_out_image(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with small_limits():

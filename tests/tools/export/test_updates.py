@@ -121,6 +121,7 @@ def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
     ids = [recipe.storage.read_table(path)["sample_id"].to_pylist() for path in samples.paths()]
     [part] = [number for number, some in enumerate(ids) if sample_id in some]
     roles = pa.table({"part": [part], "sample_id": [sample_id], "role": ["validation"]})
+    roles = roles.append_column("resembles", pa.nulls(1, pa.string()))
     monkeypatch.setattr(hold_out, "choose_roles", lambda *_: roles)
 
     # Five of the six images remain for training, and only one of the two shards is rewritten.
