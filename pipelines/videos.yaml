@@ -55,7 +55,7 @@ scores:
   #       columns: {nsfw: [medium, high]}
 
 duplicates:                        # Of each group, the best clip that passes the rules stays.
-  gate: rules                      # Otherwise, `hold_out` decodes the rejected clips too.
+  gate: rules                      # Rejected clips are only decoded for `hold_out`.
   exact: false                     # `perceptual` also finds the clips of equal files.
   perceptual: {radius: 8}
   prefer: [width * height, "if(caption <> '', 1, 0)", file_bytes]

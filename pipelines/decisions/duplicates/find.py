@@ -124,7 +124,8 @@ class Duplicates:
 
     # SQL condition over the scores that selects the rows to compare. With null, a sample that the
     # rules reject before its scoring is only compared if that matters, as for `hold_out`. `all`
-    # always scores and compares it. `rules` never does, if these rules need no media.
+    # always scores and compares it. `rules` never does, if these rules need no media. With
+    # `hold_out`, all rows are compared.
     gate: str | None = None
     # SQL expressions over the scores that choose the row to keep in each group. Among the rows that
     # pass the other rules, the highest value wins, and the next expression breaks ties. After that,

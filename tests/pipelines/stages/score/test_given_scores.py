@@ -65,7 +65,7 @@ def test_given_scores_apply_before_decoding_and_ours_judge_the_other_rows(
 
     monkeypatch.setattr(ClipProbe, "_open", count)
     assert "shots:" not in Path("videos.yaml").read_text()
-    without_copies = ["decide.balance=null", "decide.rules.duplicate.keep='true'"]
+    without_copies = ["hold_out=0", "decide.balance=null", "decide.rules.duplicate.keep='true'"]
     reasons, decoded = decide()
     assert decoded == {0: 1, 8: 1, 10: 1}
     assert [reasons[start] for start in (0, 2, 4, 6)] == [None, "slow", "unclear", "ugly"]
