@@ -238,7 +238,7 @@ def _compare_pixels(first_rgb: Pixels, second_rgb: Pixels) -> Verdict:
     """Compare two images [h, w, 3] at the size of the smaller one."""
     size = _common_size(first_rgb, second_rgb)
     first, second = _to_planes(first_rgb, size), _to_planes(second_rgb, size)
-    first_luma, second_luma = (np.asarray(cv2.extractChannel(item, 0)) for item in (first, second))
+    first_luma, second_luma = (np.ascontiguousarray(item[..., 0]) for item in (first, second))
     num_cells = int(np.clip(min(size) // _CODEC_BLOCK, 1, _MAX_CELLS))
     first_cells, second_cells = (_resize(item, (num_cells, num_cells)) for item in (first, second))
 
@@ -301,9 +301,8 @@ def mark_difference(original: Evidence, lookalike: Evidence) -> bytes:
         distance = float(_PATCH_SIDE * differences.max())  # A patch is one cell of a thumbnail.
     else:
         top, left = _locate_patch(original.marked_planes, lookalike.marked_planes)
-        distance = cv2.norm(
-            *(_cut(item.marked_planes, top, left) for item in (original, lookalike))
-        )
+        patch, own_patch = (_cut(item.marked_planes, top, left) for item in (original, lookalike))
+        distance = cv2.norm(patch, own_patch)
     head = _MARK_HEAD.pack(top, left, int(_MARK_TOLERANCE * distance))
     return head + _cut(lookalike.marked_planes, top, left).tobytes()
 
