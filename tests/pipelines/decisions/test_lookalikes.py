@@ -291,6 +291,7 @@ def test_a_forgotten_file_that_returns_leaves_no_name_or_caption(kind):
         assert "secret" not in str(pq.read_table(path).to_pylist())
 
 
+@pytest.mark.nightly
 def test_forget_fails_while_the_logs_of_a_tokenizer_have_images():
     save_all("pool", draw_pattern, range(3))
     recipe = save_recipe("pool")
