@@ -187,6 +187,8 @@ def compare(hashes: Hashes, sizes: Integers, radius: int) -> Integers:
 
     for offset in range(1, min(REACH + 1, int(sizes.max(initial=0)))):
         rows = rows[rows + offset < bucket_ends[rows]]
+        if not len(rows):  # A large bucket of equal hashes is done after one step.
+            break
         distances = np.bitwise_count(hashes[rows] ^ hashes[rows + offset])
         similar = rows[distances <= radius]
         pairs.append(np.stack([similar, similar + offset]))
