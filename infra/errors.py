@@ -31,7 +31,11 @@ class WrongValueError(ConfigError):
         return str(self.args[0])
 
 
-class ConfirmationError(ConfigError):
+class RefusalError(ConfigError):
+    """A run needs a consent. It leaves the tables as readers saw them before (see `undo`)."""
+
+
+class ConfirmationError(RefusalError):
     """A command needs confirmation to pay for results again or to replace them."""
 
     @property
@@ -68,7 +72,7 @@ class ServerUnavailableError(NextscaleError, ConnectionError):
     """The server of a model does not answer. This is never the fault of a row."""
 
 
-class FailedRowsError(ConfigError):
+class FailedRowsError(RefusalError):
     """More new rows or answers have failed than `max_failed` allows. They are not stored."""
 
 

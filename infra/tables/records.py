@@ -47,6 +47,7 @@ from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
 from nextscale.infra.tables.migrations.formats import FORMAT, convert_record
 from nextscale.infra.tables.names import PINS, parse_table, tag_pin
+from nextscale.infra.tables.undo import REFUSED, write_record, write_run
 
 LIBRARIES = (
     "numpy pyarrow ray duckdb pillow opencv-python-headless torch torchvision open-clip-torch "
@@ -198,8 +199,15 @@ def load_versions(storage: Storage, table: str) -> dict[str, TableRecord]:
     return {path: record for path, record in records.items() if record is not None}
 
 
+def load_replaced(storage: Storage, table: str) -> Iterator[TableRecord]:
+    """Yield the retained versions of a table that were replaced, latest first."""
+    for name in reversed(storage.names(f"{table}/_versions")):
+        if record := _read_record(storage, f"{table}/_versions/{name}"):
+            yield record
+
+
 def load_variants(storage: Storage, table: str) -> list[TableRecord]:
-    """Return the records of a table that a recipe with other settings has replaced."""
+    """Return the records of a table with other settings, and those of refused runs."""
     folder = f"{table}/_settings"
     variants = (_read_record(storage, f"{folder}/{name}") for name in storage.names(folder))
     return [record for record in variants if record is not None]
@@ -316,8 +324,8 @@ def save_record(storage: Storage, record: TableRecord) -> None:
         _keep_version(storage, current)
         if current.settings != record.settings:
             # A recipe with the old settings can still find its version here (see `load_record`).
-            storage.write_json(_settings_path(record.table, current.settings), asdict(current))
-    storage.write_json(f"{record.table}/_table.json", asdict(record))
+            write_record(storage, _settings_path(record.table, current.settings), asdict(current))
+    write_record(storage, f"{record.table}/_table.json", asdict(record))
 
 
 def hide_table(storage: Storage, table: str) -> None:
@@ -325,19 +333,22 @@ def hide_table(storage: Storage, table: str) -> None:
     current = load_record(storage, table)
     if current is not None:
         _keep_version(storage, current)
-        storage.remove(f"{table}/_table.json")
+        write_record(storage, f"{table}/_table.json", None)
 
 
 def _keep_version(storage: Storage, record: TableRecord) -> None:
     """Archive a record that is being replaced, under the current Unix time in milliseconds."""
-    storage.write_json(f"{record.table}/_versions/{_name_replaced_now()}", asdict(record))
+    write_record(storage, f"{record.table}/_versions/{_name_replaced_now()}", asdict(record))
 
 
-def runs_of(storage: Storage, table: str) -> Iterator[tuple[float, dict[str, Any]]]:
+def runs_of(
+    storage: Storage, table: str, *, with_refused: bool = False
+) -> Iterator[tuple[float, dict[str, Any]]]:
     """Yield the end (Unix time) and the JSON record of each run of a table, latest first."""
-    ending = f"-{table.replace('/', '-')}.json"
+    suffixes = (".json", f".{REFUSED}.json") if with_refused else (".json",)
+    endings = tuple(f"-{table.replace('/', '-')}{suffix}" for suffix in suffixes)
     for name in reversed(storage.names("runs")):
-        if name.endswith(ending):
+        if name.endswith(endings):
             run: dict[str, Any] = storage.read_json(f"runs/{name}")
             if run["table"] == table:
                 yield run["started_unix_s"] + run["duration_s"], run
@@ -351,7 +362,8 @@ def run_of(storage: Storage, record: TableRecord) -> dict[str, Any] | None:
 
 def runs_with_settings(storage: Storage, record: TableRecord) -> Iterator[dict[str, Any]]:
     """Yield the JSON records of all runs with a table's `row_spec`, latest first."""
-    return (run for _, run in runs_of(storage, record.table) if run["row_spec"] == record.row_spec)
+    runs = runs_of(storage, record.table, with_refused=True)  # Later runs reuse their rows.
+    return (run for _, run in runs if run["row_spec"] == record.row_spec)
 
 
 def load_operators(storage: Storage, record: TableRecord) -> list[dict[str, Any]]:
@@ -511,7 +523,7 @@ def finish(
     }
 
     # Readers of a visible table need its run, so write that first in case the process is killed.
-    storage.write_json(f"runs/{name}", run)
+    write_run(storage, f"runs/{name}", run)
     save_record(storage, record)
     return record
 

@@ -38,9 +38,7 @@ from nextscale.infra.tables.names import (
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import (
-    Part,
     TableRecord,
-    is_computed_from,
     load_record,
     replaced_unix_s,
     runs_of,
@@ -228,7 +226,7 @@ def _used_names(
         record = storage.read_json(f"{table}/_versions/{name}")
         # A variant's record may be overwritten, and its files must then expire with this copy.
         is_recent = replaced_unix_s(name) >= oldest_s
-        if is_recent or record in variants or _has_current_tokens(storage, table, record):
+        if is_recent or record in variants:
             used |= {f"_versions/{name}", *_files_of(record)}
 
     # These folders outlive all versions: the former rows that takedowns need, the records of packs
@@ -259,26 +257,6 @@ def _is_in_use(storage: Storage, table: str, name: str) -> bool:
             settings = consumer.inputs.get(table, "")
             if name == f"_settings/{settings[:12]}.json":
                 return True
-    return False
-
-
-def _has_current_tokens(storage: Storage, table: str, record: dict[str, Any]) -> bool:
-    """Return whether a replaced version of documents is what current tokens were computed from.
-
-    The next run needs it to find the images that keep their codes.
-    """
-    if not Tables.DOCUMENTS.includes(table):
-        return False
-    current = load_record(storage, table)
-    for name in storage.names(Tables.TOKENS):
-        tokens = load_record(storage, Tables.TOKENS.of(name))
-        if tokens is None or table not in tokens.inputs:
-            continue
-        is_up_to_date = current is not None and is_computed_from(tokens, current.parts)
-        if not is_up_to_date and is_computed_from(
-            tokens, (Part(**item) for item in record["parts"])
-        ):
-            return True
     return False
 
 

@@ -56,7 +56,7 @@ class AskWorker:
         self._job = job
         self._index = index
         self._operator = replace(operator)  # The copy counts its own unusable answers.
-        if job.previous is not None:  # An earlier run has finished with the same settings.
+        if job.previous and not job.shares_rows:  # A run has finished with the same settings.
             self._operator.watch.add_usable(job.previous.num_rows - job.previous.num_failed)
         self._loader = open_answers(job)
         self._stored = self._loader.stored

@@ -31,6 +31,7 @@ from nextscale.infra.tables.records import (
     load_variants,
     load_versions,
 )
+from nextscale.infra.tables.undo import REFUSED
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import HAS_PENDING, Pool, Retry
 from nextscale.pipelines.engine.row_inputs import (
@@ -68,6 +69,8 @@ class Job:
     inputs_name: str = ""
     # The parts of the other versions with the same operators, without those of `previous`.
     other_parts: tuple[Part, ...] = ()
+    # Whether `previous` has other parameters, so that only some of its rows are valid.
+    shares_rows: bool = False
 
     def __getstate__(self) -> dict[str, Any]:
         """Include the values that need all parts, so that no worker has to compute them."""
@@ -264,12 +267,20 @@ class Job:
                 rows = rows.append_column("error", pa.nulls(len(rows), ERROR_TYPE))
 
             digests = read_row_inputs(self.storage, path)
-            for name, values in zip(ROW_INPUTS.names, digests.columns, strict=True):
-                rows = rows.append_column(name, values)
+            is_valid = self._find_valid_rows(path)
+            for name in ROW_INPUTS.names:
+                # A row without digests equals no input, and so is computed again.
+                rows = rows.append_column(name, pc.if_else(is_valid, digests[name], None))
             rows = rows.append_column("part", pa.repeat(pa.scalar(part, pa.int32()), len(rows)))
             rows = rows.append_column("row", pa.array(range(len(rows)), pa.int32()))
             tables.append(rows.select(schema.names).cast(schema))
         return pa.concat_tables(tables).combine_chunks()
+
+    def _find_valid_rows(self, path: str) -> pa.Array | bool:
+        """Return the mask of a previous part's rows that the phase's parameters would also give."""
+        if self.previous is None or not self.shares_rows:
+            return True
+        return self.phase.find_shared_rows(self.storage, self.previous, path)
 
     def listed_columns(self, rows: pa.Table) -> set[str]:
         """Return the columns to hash for `INPUT_DIGEST`, given input rows without their media.
@@ -343,14 +354,17 @@ def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> 
         other_parts.pop(part.file, None)
     if retry is None and previous is not None and HAS_PENDING in previous.metadata:
         retry = phase.pending
+    latest = None if previous else load_record(storage, phase.table)
+    shares_rows = latest is not None and phase.shares_rows_with(latest)
     return Job(
         storage,
         phase,
-        previous,
+        latest if shares_rows else previous,
         retry,
         followers=tuple(make_job(storage, follower.phase) for follower in phase.followers),
         unit_folders=frozenset(f"{units}/{name}" for name in storage.names(units)),
         other_parts=tuple(other_parts.values()),
+        shares_rows=shares_rows,
     )
 
 
@@ -362,15 +376,14 @@ def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
 def _list_reusable(storage: Storage, phase: PhaseSpec) -> list[TableRecord]:
     """Return the versions that the phase's operators have computed, starting with its own."""
     own = stored(storage, phase)
-    if own is None:
-        return []
     versions = [own, load_record(storage, phase.table), *load_variants(storage, phase.table)]
-    by_settings: dict[str, TableRecord] = {}
+    by_settings: dict[tuple[str, bool], TableRecord] = {}
     for record in versions:
         if record is None or record.row_filter.amended_for:
             continue
         if (record.row_spec, record.key) == (phase.row_spec, phase.key):
-            by_settings.setdefault(record.settings, record)  # A later one may be an outdated copy.
+            # A later one with the same settings is an outdated copy, or the work of a refused run.
+            by_settings.setdefault((record.settings, REFUSED in record.metadata), record)
     return list(by_settings.values())
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.tables.image_keys import IMAGE_KEYS
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.pool import count_failed
@@ -106,10 +107,20 @@ def write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> F
         "num_retried": str(len(split.retried)),
         "num_recovered": str(num_recovered),
     }
+    image_keys = phase.list_image_keys(storage, part, table, _group_reused(job, split))
+    if image_keys is not None:
+        table = table.append_column(IMAGE_KEYS, image_keys)
     # This file is written last, because it shows that the part is complete.
     write_row_inputs(storage, path, table, metadata)
     finished = _describe(job, part, len(table), metadata)
     return finished._replace(num_precomputed=len(split.precomputed or ()))
+
+
+def _group_reused(job: Job, split: Split) -> dict[str, pa.Table]:
+    """Return the key and the number of the reused rows, by the path of their previous part."""
+    reused = split.old.select([job.phase.key, "part", "row"]).filter(split.reused)
+    parts = pc.unique(reused["part"]).to_pylist()
+    return {job.old_path(part): reused.filter(pc.field("part") == part) for part in parts}
 
 
 def _count_unread(job: Job, rows: pa.Table) -> int:

@@ -161,6 +161,23 @@ class PhaseSpec:
         """
         return bool(parts)
 
+    def shares_rows_with(self, record: TableRecord) -> bool:
+        """Return whether a version with other parameters has rows that these do not touch."""
+        return False
+
+    def find_shared_rows(self, storage: Storage, record: TableRecord, path: str) -> pa.Array:
+        """Return the mask of such rows in a part of a version for which `shares_rows_with`."""
+        raise NotImplementedError
+
+    def list_image_keys(
+        self, storage: Storage, part: int, rows: pa.Table, reused: Mapping[str, pa.Table]
+    ) -> pa.Array | None:
+        """Return the `IMAGE_KEYS` for all rows of a part, if the table stores them.
+
+        ``reused`` has the key and the number (``row``) of the rows from each earlier part's path.
+        """
+        return None
+
     def count_results(self, rows: pa.Table) -> None:
         """Add the finished rows of a batch to the worker's amounts (`accounting.USED`)."""
 

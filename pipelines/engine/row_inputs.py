@@ -22,6 +22,7 @@ from nextscale.infra.schema import DOCUMENTS, OPTIONAL_INPUTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.image_keys import IMAGE_KEYS
 from nextscale.infra.tables.records import TableRecord
 
 FILE_VERSION = "_version"
@@ -134,11 +135,12 @@ def write_row_inputs(storage: Storage, part: str, rows: pa.Table, metadata: dict
     Args:
         storage: The workspace.
         part: The path of the part's Parquet file.
-        rows: The part's rows in stored order, with `INPUT_DIGEST` and `CONTENT_DIGEST`.
+        rows: The part's rows in stored order, with both digests and any `IMAGE_KEYS`.
         metadata: The part's version and counts, which a resumed run reads back.
     """
     sink = pa.BufferOutputStream()
-    table = rows.select(ROW_INPUTS.names).combine_chunks().replace_schema_metadata(metadata)
+    names = [name for name in (*ROW_INPUTS.names, IMAGE_KEYS.name) if name in rows.column_names]
+    table = rows.select(names).combine_chunks().replace_schema_metadata(metadata)
     with pa.ipc.new_stream(sink, table.schema) as stream:
         stream.write_table(table)
     storage.write(path_of(part), sink.getvalue().to_pybytes())

@@ -1,13 +1,16 @@
 """Which tables of a pipeline are up to date, and what a run would compute. Nothing is written."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
 from nextscale.infra.tables.names import Trait, has_trait
-from nextscale.infra.tables.records import Part, TableRecord, load_record
+from nextscale.infra.tables.records import Part, TableRecord, load_record, load_variants
+from nextscale.infra.tables.undo import REFUSED
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -34,13 +37,30 @@ class Comparison:
 
     @property
     def has_new_parameters(self) -> bool:
-        """Whether the table's parameters have changed, so that a run recomputes all rows."""
+        """Whether the table's parameters have changed, so that a run may recompute all rows."""
         return self.record is not None and self.record.row_spec != self.table.row_spec
 
     @property
     def is_outdated(self) -> bool:
         """Whether a run may compute rows of the table."""
         return bool(self.waits_for) or not is_up_to_date(self.table, self.record)
+
+
+_uses_refused = ContextVar("uses_refused", default=False)
+
+
+@contextmanager
+def using_refused_work() -> Iterator[None]:
+    """Let dry runs continue from the tables of a refused run, which no other reader sees."""
+    token = _uses_refused.set(True)
+    try:
+        yield
+    finally:
+        _uses_refused.reset(token)
+
+
+def list_refused(storage: Storage, table: str) -> list[TableRecord]:
+    return [record for record in load_variants(storage, table) if REFUSED in record.metadata]
 
 
 class DryRun:
@@ -54,6 +74,9 @@ class DryRun:
     def __call__(self, storage: Storage, table: Table) -> TableRecord:
         waits_for = tuple(record.table for record in table.inputs if record.table in self._outdated)
         comparison = Comparison(table, stored(storage, table), waits_for)
+        if _uses_refused.get() and not waits_for and comparison.is_outdated:
+            attempts = (Comparison(table, item) for item in list_refused(storage, table.table))
+            comparison = next((item for item in attempts if not item.is_outdated), comparison)
         self.comparisons.append(comparison)
         if comparison.is_outdated:
             self._outdated.add(table.table)
@@ -93,9 +116,9 @@ def _find_state(storage: Storage, comparison: Comparison) -> State:
             reason += ", a run was interrupted"
         return State(table.table, "missing", reason)
     if comparison.has_new_parameters:
-        return State(
-            table.table, "stale", f"its parameters have changed: all {record.num_rows:,} rows"
-        )
+        is_partial = isinstance(table, PhaseSpec) and table.shares_rows_with(record)
+        rows = "only the rows that they touch" if is_partial else f"all {record.num_rows:,} rows"
+        return State(table.table, "stale", f"its parameters have changed: {rows}")
     if comparison.waits_for:
         return State(table.table, "waiting", f"for {comparison.waits_for[0]}: only changed rows")
     if comparison.is_outdated:

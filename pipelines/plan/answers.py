@@ -1,4 +1,4 @@
-"""Count the requests that would replace answers which the workspace has in another form."""
+"""Count the requests of a phase, and those among them that would replace earlier answers."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ from nextscale.operators.vlm.stored_answers import (
 from nextscale.pipelines.asking.answer_loader import open_answers
 from nextscale.pipelines.asking.questions import list_questions
 from nextscale.pipelines.engine.job import Job
-from nextscale.pipelines.plan.sampled_rows import load_batches, sample_rows
+from nextscale.pipelines.plan.sampled_rows import Work, load_batches, sample_rows
 
 
 class _Incomplete(NamedTuple):
@@ -37,8 +37,8 @@ class _Incomplete(NamedTuple):
     is_in_table: bool  # Whether the stored table has answers for it.
 
 
-def count_replaced_answers(job: Job, record: TableRecord | None) -> tuple[int, str]:
-    """Return how many requests would replace an earlier answer, as `Sample.estimate` does.
+def count_requests(job: Job, record: TableRecord | None) -> Work:
+    """Return the questions without a stored answer, and how many would replace an earlier one.
 
     ``record`` is the stored table, whatever its settings.
     """
@@ -71,7 +71,8 @@ def count_replaced_answers(job: Job, record: TableRecord | None) -> tuple[int, s
     for item in incomplete:
         lost = {row["question"] for row in item.unused if is_lost(item, row)}
         replacing.update(sorted(item.missing)[: len(lost)])
-    return sample.estimate(len(replacing))
+    missing = {key for item in incomplete for key in item.missing}
+    return sample.estimate(len(missing), len(replacing))
 
 
 def _has_asked(operator: dict[str, Any]) -> bool:

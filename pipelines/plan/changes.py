@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.errors import ConfirmationError, RefusalError
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.recipes.recipe import MAX_LOST
@@ -12,6 +12,7 @@ from nextscale.pipelines.recipes.recipe import MAX_LOST
 # Work up to these limits is repeated without asking.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100  # This applies to answers and to downloads.
+ANSWERS = "answers"  # The unit of a change that repeats requests.
 REMOVE = "pack.outdated=remove"
 MIN_SAMPLES = 5  # Fewer samples are never a large part of anything.
 
@@ -26,8 +27,10 @@ class Change:
     num_redone: int = 0
     num_lost: int = 0
     cause: str = ""
-    # This is what the redone rows cost.
+    # This is all that the run asks and encodes for it, also for new rows.
     num_requests: int = 0
+    num_images: int = 0
+    # This is what the redone rows cost.
     num_downloads: int = 0
     gpu_s: float = 0.0
     # It is "about" for an estimate, and "up to" if the numbers depend on outdated tables.
@@ -41,6 +44,9 @@ class Change:
         effects = {"redo": self.num_redone, "lose": self.num_lost}
         amounts = [f"{verb} {self._format(count)}" for verb, count in effects.items() if count]
         costs = [count_of(self.num_requests, "requests")] if self.num_requests else []
+        costs += [f"{count_of(self.num_images, 'images')} to encode"] if self.num_images else []
+        if not amounts:
+            return " ".join(filter(None, (self.name, "would take", self.precision, *costs)))
         costs += [count_of(self.num_downloads, "downloads")] if self.num_downloads else []
         costs += [f"{clock(self.gpu_s)} hours of GPU time"] if self.gpu_s else []
         text = f"{self.name} would {' and '.join(amounts)} of its {self.num_stored:,} {self.unit}"
@@ -74,7 +80,8 @@ def name_override(changes: Sequence[Change]) -> str:
 
 def needs_yes(changes: Sequence[Change]) -> bool:
     """Return whether a plan repeats so much work that the user must confirm it."""
-    num_requests = sum(change.num_requests for change in changes if change.precision != "up to")
+    known = (change for change in changes if change.precision != "up to")
+    num_requests = sum(change.num_redone for change in known if change.unit == ANSWERS)
     return (
         sum(change.gpu_s for change in changes) > MAX_GPU_S
         or sum(change.num_downloads for change in changes) > MAX_REQUESTS
@@ -87,7 +94,7 @@ def approve(changes: Sequence[Change], *, yes: bool) -> None:
     """Stop a run unless the user has accepted a plan.
 
     Raises:
-        ConfigError: More than `max_lost` would be lost, whatever ``yes`` is.
+        RefusalError: More than `max_lost` would be lost, whatever ``yes`` is.
         ConfirmationError: Expensive work would be repeated, and ``yes`` is not set.
     """
     lacks_yes = not yes and needs_yes(changes)
@@ -96,6 +103,6 @@ def approve(changes: Sequence[Change], *, yes: bool) -> None:
     override = name_override(changes)
     if override:
         also = ", and --yes for the repeated work" if lacks_yes else ""
-        raise ConfigError(f"{plan}. Remove the cause, or add {override} to accept the loss{also}")
+        raise RefusalError(f"{plan}. Remove the cause, or add {override} to accept the loss{also}")
     if lacks_yes:
         raise ConfirmationError(plan)

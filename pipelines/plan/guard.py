@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, Trait, parse_table
+from nextscale.infra.tables.names import Tables, Trait, has_trait
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -13,6 +13,7 @@ from nextscale.pipelines.engine.table import Table, materialize, reuse_stored, s
 from nextscale.pipelines.engine.unread import has_recovered_rows
 from nextscale.pipelines.plan import losses
 from nextscale.pipelines.plan.changes import REMOVE, Change, approve
+from nextscale.pipelines.plan.earlier import ALLOWED_LOSS
 from nextscale.pipelines.plan.plan import Plan, count_samples
 from nextscale.pipelines.plan.redone import plan_new_settings
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -33,22 +34,28 @@ def plan_start(
 
 
 def plan_packs(
-    storage: Storage, table: PackTable, max_lost: float, *, with_shares: bool = False
+    storage: Storage,
+    table: PackTable,
+    max_lost: float,
+    *,
+    with_shares: bool = False,
+    is_exact: bool = False,
 ) -> list[Change]:
     """Return what outdated packs would redo and lose. Their inputs must be up to date.
 
     ``with_shares`` also counts what a mixture's shares leave out, for which it writes their plan.
+    ``is_exact`` is as for `count_samples`.
     """
     old = load_record(storage, table.table)
     has_set_size = table.num_tokens is not None or table.components[0].is_validation
     if old is None or has_set_size or table.keeps_documents(old):
         return []
     packs = losses.open_packs(storage, table.table)
-    verdicts = losses.judge_packs(storage, table)
-    changes = list(count_samples(packs, max_lost, (), [verdicts]))
+    after = losses.judge_packs(storage, table)
+    changes = list(count_samples(packs, max_lost, (), [after], is_exact=is_exact))
     if with_shares:
         num_lost = sum(change.num_lost for change in changes)
-        planned = count_samples(packs, max_lost, (), [losses.with_shares(storage, table, verdicts)])
+        planned = count_samples(packs, max_lost, (), [losses.with_shares(storage, table, after)])
         changes += (change for change in planned if change.num_lost > num_lost)
     stops = table.outdated == "stop" and table.continues(old)
     return [replace(change, further_override=REMOVE if stops else "") for change in changes]
@@ -79,34 +86,40 @@ class Guard:
         """Return the record of an updated table. Raises the errors of `approve`."""
         recipe = self.plan.recipe
         record = reuse_stored(storage, table, retry)
+        has_new_documents = record is None and Tables.DOCUMENTS.includes(table.table)
         if record is None:
             approve(self._list_changes(storage, table), yes=self._yes)
             if isinstance(table, Phase):
                 table = table.with_max_failed(recipe.max_failed)
+            if isinstance(table, Phase) and has_new_documents:
+                metadata = table.metadata | {ALLOWED_LOSS: self.plan.allowed_loss}
+                table = replace(table, metadata=metadata)
             record = materialize(storage, table, retry, costs)
         if isinstance(table, Phase) and not retry and has_recovered_rows(storage, table, record):
             record = materialize(storage, table, table.unread)
         self.plan.records[table.table] = record
+        if has_new_documents:  # The run may end here.
+            approve(self._count_samples(), yes=self._yes)
         return record
 
     def _list_changes(self, storage: Storage, table: Table) -> list[Change]:
         """Return what is known before an outdated table is computed."""
         if isinstance(table, PackTable):
             return plan_packs(storage, table, self.plan.recipe.max_lost)
-        changes: list[Change] = []
-        records = self.plan.records.values()
-        verdicts = Tables.having(Trait.CHANGES_COUNT)
-        versions = [item.version for item in records if parse_table(item.table).kind in verdicts]
-        if (
-            parse_table(table.table).kind in Tables.having(Trait.GUARDED)
-            and versions != self._counted
-        ):
-            self._counted = versions
-            changes += self.plan.count_dataset(with_packs=self._with_packs)
+        changes = self._count_samples() if has_trait(table.table, Trait.GUARDED) else []
         if not self._yes:
             comparison = Comparison(table, stored(storage, table))
             changes += [
                 *plan_new_settings(storage, [comparison]),
-                *self.plan.count_rows(comparison),
+                *self.plan.count_rows(comparison, is_complete=False),
             ]
         return changes
+
+    def _count_samples(self) -> list[Change]:
+        """Return the changes to the samples, unless no table with a verdict is new since then."""
+        records = self.plan.records.values()
+        versions = [item.version for item in records if has_trait(item.table, Trait.CHANGES_COUNT)]
+        if versions == self._counted:
+            return []
+        self._counted = versions
+        return list(self.plan.count_dataset(with_packs=self._with_packs))

@@ -1,36 +1,34 @@
-"""Count the samples that a dataset's documents, its packs or an export would lose.
+"""The states between which samples may be lost: what an output has, and what a run would give it.
 
-Samples are compared by their ids, so growth hides no loss. Each is *lost* unless a takedown or a
-blocklist has withdrawn it, or a new sample has *displaced* it in a ranking, in a quota or among
-duplicates. If its content remains under another id, it is *redone*.
+An output is a dataset's documents, its packs or an export. `fates.compare` finds the differences.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from typing import NamedTuple
+from functools import cached_property, partial
+from types import MappingProxyType
 
-import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN, UNCERTAIN_COPY
+from nextscale.infra.schema import FORGOTTEN, PATH_HASH_PREFIX, UNCERTAIN_COPY
 from nextscale.infra.sql import databases
+from nextscale.infra.sql.contents import contents_sql
 from nextscale.infra.sql.queries import literal, scan, scan_files
-from nextscale.infra.sql.results import is_loss
+from nextscale.infra.sql.results import ERROR_REASON, dataset_sql, is_loss, joined_tables
+from nextscale.infra.sql.view_columns import split_level
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.exports import list_shard_lists
-from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.image.blocklist import STAGE as BLOCKLIST
+from nextscale.infra.tables.names import Tables, Trait, has_trait, parse_table
+from nextscale.infra.tables.records import TableRecord, load_record, record_at, run_of
 from nextscale.packing.slices import IS_PLAIN_TEXT
 from nextscale.pipelines.decisions.decide import RELATIVE_RULES
+from nextscale.pipelines.plan.fates import NO_IDS, State, combine, union
 from nextscale.pipelines.stages.pack.packed_versions import list_version_files
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 
 # Ids are hashes, so those below a limit are a random sample. Larger outputs are estimated from it.
 MAX_SAMPLES = 1_000_000
-NO_IDS = "SELECT '' AS sample_id WHERE false"
 
 
 @dataclass(frozen=True)
@@ -42,6 +40,7 @@ class Output:
     ids_sql: str  # A query for the column ``sample_id``, whose values may repeat.
     num_rows: int  # This is roughly the number of the samples.
     inputs: Mapping[str, str] = field(default_factory=dict)  # These are as in a `TableRecord`.
+    documents: TableRecord | None = None  # Its record, if it is a table of documents.
 
     @property
     def fraction(self) -> float:
@@ -61,14 +60,24 @@ class Output:
             query = f"SELECT DISTINCT sample_id FROM ({self.ids_sql}) WHERE {self.condition}"
             return con.sql(query).to_arrow_table()
 
+    @cached_property
+    def present_sql(self) -> str:
+        """A query for the other samples that the sources had then, as far as they are known."""
+        run = run_of(self.storage, self.documents) if self.documents else None
+        table = next(filter(Tables.DECISIONS.includes, self.inputs), None)
+        if run is None or table is None:
+            return NO_IDS
+        decisions = record_at(self.storage, table, run["started_unix_s"], self.inputs[table])
+        return f"FROM {scan(self.storage, decisions)}" if decisions and decisions.parts else NO_IDS
 
-def open_documents(storage: Storage, dataset: str) -> Output | None:
-    """Return the samples of a dataset's latest documents, or None if it has none."""
-    record = load_record(storage, Tables.DOCUMENTS.of(dataset))
+
+def open_documents(storage: Storage, record: TableRecord | None) -> Output | None:
+    """Return the samples in a version of a dataset's documents, or None if it has none."""
     if record is None or not record.num_rows:
         return None
     ids_sql = _select_samples(storage, record, f"error IS NULL OR NOT {is_loss('error')}")
-    return Output(f"dataset {dataset}", storage, ids_sql, record.num_rows, record.inputs)
+    name = f"dataset {parse_table(record.table).name}"
+    return Output(name, storage, ids_sql, record.num_rows, record.inputs, record)
 
 
 def open_packs(storage: Storage, table: str) -> Output | None:
@@ -95,39 +104,36 @@ def open_export(export: Storage) -> Output | None:
     return Output(export.root, export, ids_sql, num_rows)
 
 
-@dataclass(frozen=True)
-class Verdicts:
-    """Queries for the column ``sample_id`` that state what becomes of some samples."""
+def open_dataset(storage: Storage, dataset: str) -> State | None:
+    """Return a dataset's samples as the view `results` has them, or None if it has none."""
+    decisions = load_record(storage, Tables.DECISIONS.of(dataset))
+    if decisions is None or not decisions.parts:
+        return None
+    kinds = (Tables.CAPTIONS, Tables.CAPTION_DECISIONS, Tables.DOCUMENTS)
+    names = [kind.of(dataset) for kind in kinds]
+    levels = (name for name in storage.names(Tables.FRAMES) if split_level(name)[0] == dataset)
+    records = (load_record(storage, name) for name in (*names, *map(Tables.FRAMES.of, levels)))
+    later = {record.table: record for record in records if record and record.parts}
+    joined = joined_tables(decisions, later, partial(load_record, storage))
+    if not joined:
+        return None
 
-    present: str  # The sources still have these samples.
-    remaining: str  # An output would have these samples.
-    withdrawn: str = NO_IDS  # A takedown or a blocklist has removed these samples.
-    # Other samples have outranked these, in a table of decisions or else in a mixture's shares.
-    displaced: tuple[tuple[TableRecord | None, str], ...] = ()
-    reasons: tuple[str, ...] = ()  # These queries also have the ``reason`` why a sample is out.
-
-
-class Losses(NamedTuple):
-    """The stored samples that an output would lose."""
-
-    num_lost: int
-    num_absent: int  # These are the lost samples that the sources no longer have.
-    reason: str | None  # This is the most frequent reason of the others.
-
-
-def union(queries: Iterable[str]) -> str:
-    """Return a query for the ids of any of some queries."""
-    return " UNION ALL ".join(f"SELECT sample_id FROM ({query})" for query in (NO_IDS, *queries))
-
-
-def combine(verdicts: Sequence[Verdicts]) -> Verdicts:
-    """Return the verdicts for an output that takes the samples of several others."""
-    return Verdicts(
-        union(item.present for item in verdicts),
-        union(item.remaining for item in verdicts),
-        union(item.withdrawn for item in verdicts),
-        tuple(pair for item in verdicts for pair in item.displaced),
-        tuple(query for item in verdicts for query in item.reasons),
+    results = f"FROM ({dataset_sql(storage, joined)})"
+    deciding = (record for record in joined if has_trait(record.table, Trait.DECIDES))
+    return State(
+        present=results,
+        kept=f"{results} WHERE status = 'kept'",
+        reasons=(f"{results} WHERE status <> 'kept'",),
+        outranked=tuple(
+            query for item in deciding for query in select_outranked(storage, item, {})
+        ),
+        contents=f"""
+            SELECT sample_id, list_sort(list((content_hash, start_s, end_s))) AS value
+            FROM ({contents_sql(storage, joined)})
+            WHERE is_whole AND NOT starts_with(content_hash, '{PATH_HASH_PREFIX}')
+            GROUP BY sample_id
+        """,
+        captions=f"SELECT sample_id, caption AS value {results}",
     )
 
 
@@ -137,44 +143,58 @@ def judge(
     decisions: Sequence[TableRecord] = (),
     previews: Sequence[str] = (),
     others: Sequence[str] = (),
-) -> Verdicts:
-    """Return the verdicts of the tables that are known so far.
+    known: Mapping[str, TableRecord] = MappingProxyType({}),
+) -> State:
+    """Return the state that follows from the tables that are known so far.
 
     Args:
         storage: The workspace.
         samples: The rows of each source's samples, as SQL.
         decisions: Tables of decisions.
         previews: The rows that new rules would give such tables, as SQL.
-        others: Queries for further samples that do not remain, with their ``reason``.
+        others: Queries for further samples that are not kept, with their ``reason``.
+        known: The records of tables that the decisions have read, unless they are the stored ones.
     """
     decisions = [record for record in decisions if record.parts]
     decided = [*(scan(storage, record) for record in decisions), *previews]
     present = union(f"FROM {rows}" for rows in samples or decided)
-    is_withdrawn = f"error.type = '{FORGOTTEN}' OR error.stage = '{BLOCKLIST}'"
-    withdrawn = [f"FROM {rows} WHERE {is_withdrawn}" for rows in samples]
-    is_withdrawn = f"reason = '{FORGOTTEN}' OR starts_with(reason, '{BLOCKLIST}:')"
-    withdrawn += [f"FROM {rows} WHERE {is_withdrawn}" for rows in decided]
-
-    failed = "SELECT sample_id, error.type AS reason FROM {} WHERE error IS NOT NULL"
+    reason = f"if(error.type = '{FORGOTTEN}', error.type, {ERROR_REASON})"
+    failed = f"SELECT sample_id, {reason} AS reason FROM {{}} WHERE error IS NOT NULL"
     rejected = "SELECT sample_id, reason FROM {} WHERE status <> 'kept'"
-    reasons = (*map(failed.format, samples), *map(rejected.format, decided), *others)
-    return Verdicts(
-        present,
-        f"({present}) EXCEPT ({union(reasons)})",
-        union(withdrawn),
-        tuple((record, _select_displaced(storage, record)) for record in decisions),
-        reasons,
+    reasons = (*map(rejected.format, decided), *map(failed.format, samples), *others)
+    outranked = tuple(
+        query for item in decisions for query in select_outranked(storage, item, known)
     )
+    return State(present, f"({present}) EXCEPT ({union(reasons)})", reasons, outranked)
 
 
-def _select_displaced(storage: Storage, decisions: TableRecord) -> str:
-    """Return a query for the samples that are only rejected because of other samples."""
-    names = ", ".join(map(literal, decisions.metadata.get(RELATIVE_RULES, ())))
-    return f"""
-        FROM {scan(storage, decisions)}
-        WHERE status = 'rejected' AND list_has_all([{names}]::VARCHAR[], failed_rules)
+def select_outranked(
+    storage: Storage, decisions: TableRecord, known: Mapping[str, TableRecord]
+) -> Iterator[str]:
+    """Yield `State.outranked` for the samples that a table only rejects because of others."""
+    relative = decisions.metadata.get(RELATIVE_RULES, ())
+    # The cut-offs of a selection's own rules start with the rule's number.
+    cuts = decisions.metadata["cuts"]["quantiles"]
+    rankings = [name for name in relative if name in {cut.rpartition(":")[2] for cut in cuts}]
+
+    def fails_only(names: Sequence[str]) -> str:
+        return f"list_has_all([{', '.join(map(literal, names))}]::VARCHAR[], failed_rules)"
+
+    rejected = f"FROM {scan(storage, decisions)} WHERE status = 'rejected'"
+    yield f"""
+        SELECT sample_id, NULL::VARCHAR AS original {rejected} AND {fails_only(rankings)}
             AND (len(failed_rules) > 0 OR starts_with(reason, 'balance:'))
     """
+    # A rule may test for duplicates and for other things, so only the groups show the cause.
+    tables = filter(Tables.DUPLICATES.includes, decisions.inputs if relative != rankings else ())
+    for table in tables:
+        duplicates = known.get(table) or load_record(storage, table, decisions.inputs[table])
+        if duplicates and duplicates.parts:
+            yield f"""
+                SELECT sample_id, "group" AS original FROM {scan(storage, duplicates)}
+                SEMI JOIN ({rejected} AND {fails_only(relative)} AND NOT {fails_only(rankings)})
+                USING (sample_id) WHERE NOT representative
+            """
 
 
 def select_excluded(storage: Storage, record: TableRecord, *, needs_level: bool) -> str:
@@ -194,92 +214,36 @@ def _select_held_out(storage: Storage, record: TableRecord) -> str:
     return f"SELECT sample_id, {reason} AS reason FROM {scan(storage, record)}"
 
 
-def judge_packs(storage: Storage, table: PackTable) -> Verdicts:
-    """Return the verdicts for the update of packs whose inputs are up to date."""
+def judge_packs(storage: Storage, table: PackTable) -> State:
+    """Return the state after the update of packs whose inputs are up to date."""
     fits = f"(num_tokens <= {table.packing.token_cap} OR {IS_PLAIN_TEXT})"
     if table.slicing.split_at_images:
         fits = "true"
-    verdicts = []
+    states = []
     for component in table.components:
         held_out = [_select_held_out(storage, record) for record in component.held_out]
         judged = judge(storage, decisions=component.all_decisions, others=held_out)
         tokenized = _select_samples(storage, component.tokens, f"{component.row_filter} AND {fits}")
         reason = "coalesce(error.type, 'tokens_per_pack')"
         unfit = _select_samples(storage, component.tokens, f"({fits}) IS NOT TRUE", reason)
-        remaining = f"({union([judged.remaining])}) INTERSECT ({union([tokenized])})"
-        verdicts.append(replace(judged, remaining=remaining, reasons=(*judged.reasons, unfit)))
-    return combine(verdicts)
+        kept = f"({union([judged.kept])}) INTERSECT ({union([tokenized])})"
+        states.append(replace(judged, kept=kept, reasons=(*judged.reasons, unfit)))
+    return combine(states)
 
 
-def with_shares(storage: Storage, table: PackTable, verdicts: Verdicts) -> Verdicts:
-    """Plan a mixture's packs, and return the verdicts without what the plan leaves out."""
+def with_shares(storage: Storage, table: PackTable, state: State) -> State:
+    """Plan a mixture's packs, and return the state without what the plan leaves out."""
     plan = table.plan(storage)["plan"]
     tokens = (component.tokens for component in table.components)
     planned = union(_select_planned(storage, scan(storage, item), plan) for item in tokens)
-    beyond = f"({verdicts.remaining}) EXCEPT ({planned})"
+    beyond = f"({state.kept}) EXCEPT ({planned})"
     reason = literal("share or exclude" if table.exclude else "share")
     return replace(
-        verdicts,
-        remaining=planned,
-        displaced=(*verdicts.displaced, (None, beyond)),
-        reasons=(*verdicts.reasons, f"SELECT sample_id, {reason} AS reason FROM ({beyond})"),
+        state,
+        kept=planned,
+        reasons=(*state.reasons, f"SELECT sample_id, {reason} AS reason FROM ({beyond})"),
+        outranked=(*state.outranked, f"SELECT sample_id, NULL AS original FROM ({beyond})"),
     )
-
-
-def find_losses(con: duckdb.DuckDBPyConnection, output: Output, verdicts: Verdicts) -> Losses:
-    """Count the stored samples that do not remain.
-
-    ``con`` must have `Output.ids` as ``stored``. It gets the table ``lost``, with the ``sample_id``
-    and ``is_absent`` of these samples.
-    """
-
-    def compared(query: str) -> str:
-        return f"(FROM ({query}) WHERE {output.condition})"
-
-    def has_lost() -> bool:
-        return bool(con.execute("FROM lost LIMIT 1").fetchall())
-
-    con.execute(f"CREATE OR REPLACE TEMP TABLE remaining AS FROM {compared(verdicts.remaining)}")
-    con.execute("""
-        CREATE OR REPLACE TEMP TABLE lost AS SELECT sample_id, false AS is_absent
-        FROM stored ANTI JOIN remaining USING (sample_id)
-    """)
-    # With the same settings, only the data can have changed a ranking. This explains most nights.
-    explanations = [
-        union([query])
-        for record, query in verdicts.displaced
-        if record and output.inputs.get(record.table) == record.settings
-    ]
-    for query in (*explanations, verdicts.withdrawn):
-        if has_lost():
-            con.execute(f"DELETE FROM lost WHERE sample_id IN {compared(query)}")
-    if not has_lost():
-        return Losses(0, 0, None)
-    con.execute(f"UPDATE lost SET is_absent = sample_id NOT IN {compared(verdicts.present)}")
-
-    # With other settings, each new sample may take the place of one that it has outranked.
-    gained = "SELECT count(DISTINCT sample_id) FROM remaining ANTI JOIN stored USING (sample_id)"
-    [(num_gained,)] = con.execute(gained).fetchall()
-    outranked = compared(union(query for _, query in verdicts.displaced))
-    displaced = f"SELECT sample_id FROM lost WHERE sample_id IN {outranked}"
-    con.execute(f"DELETE FROM lost WHERE sample_id IN ({displaced} ORDER BY 1 LIMIT {num_gained})")
-
-    [counts] = con.execute("SELECT count(*), count(*) FILTER (is_absent) FROM lost").fetchall()
-    num_lost, num_absent = (round(count / output.fraction) for count in counts)
-    reason = _find_main_reason(con, verdicts.reasons) if num_lost > num_absent else None
-    return Losses(num_lost, num_absent, reason)
-
-
-def _find_main_reason(con: duckdb.DuckDBPyConnection, reasons: Sequence[str]) -> str | None:
-    """Return the most frequent reason among the samples of the table ``lost``."""
-    if not reasons:
-        return None
-    rows = con.execute(f"""
-        SELECT reason FROM ({" UNION ALL ".join(f"({query})" for query in reasons)})
-        SEMI JOIN lost USING (sample_id)
-        GROUP BY reason ORDER BY count(DISTINCT sample_id) DESC, reason LIMIT 1
-    """).fetchall()
-    return rows[0][0] if rows else None
 
 
 def _select_samples(

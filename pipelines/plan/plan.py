@@ -4,7 +4,7 @@ Before a run, the plan has what the stored tables and the listings show. Each ta
 updates adds to it, so it is checked again before each expensive table.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -22,8 +22,10 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.decisions.decide import Decision
 from nextscale.pipelines.engine.status import Comparison
 from nextscale.pipelines.plan import losses
-from nextscale.pipelines.plan.changes import MAX_GPU_S, REMOVE, Change
-from nextscale.pipelines.plan.losses import Output, Verdicts
+from nextscale.pipelines.plan.changes import ANSWERS, MAX_GPU_S, REMOVE, Change
+from nextscale.pipelines.plan.earlier import TURNOVER, list_earlier
+from nextscale.pipelines.plan.fates import Fate, State, combine, compare, union
+from nextscale.pipelines.plan.losses import Output
 from nextscale.pipelines.plan.previews import (
     MissingFiles,
     can_preview,
@@ -78,7 +80,7 @@ class Plan:
     @cached_property
     def documents(self) -> Output | None:
         """The samples that the dataset had before the run."""
-        return losses.open_documents(self.recipe.storage, self.recipe.dataset)
+        return losses.open_documents(self.recipe.storage, self._stored_documents)
 
     @cached_property
     def _packs(self) -> Output | None:
@@ -105,23 +107,27 @@ class Plan:
         storage = self.recipe.storage
         return {table.table: preview_decisions(storage, table) for table in self.pending}
 
-    def count_rows(self, comparison: Comparison) -> Iterator[Change]:
+    def count_rows(self, comparison: Comparison, *, is_complete: bool) -> Iterator[Change]:
         """Yield the result of `plan_rows`, for a phase whose inputs are up to date."""
-        for change in plan_rows(self.recipe.storage, comparison):
-            yield replace(change, is_in_use=bool(change.num_requests) and self.is_in_use)
+        for change in plan_rows(self.recipe.storage, comparison, is_complete=is_complete):
+            replaces_answers = change.unit == ANSWERS and change.num_redone > 0
+            yield replace(change, is_in_use=replaces_answers and self.is_in_use)
 
     def count_dataset(self, *, with_packs: bool, is_exact: bool = False) -> Iterator[Change]:
         """Yield the changes to the dataset's samples, and ``with_packs`` to those of its packs."""
         recipe = self.recipe
         if self.documents is None:
             return
-        for change in count_samples(
-            self.documents, recipe.max_lost, [(self, None)], is_exact=is_exact
-        ):
-            is_accident = self.is_in_use or not self._has_other_sources()
+        is_accident = self.is_in_use or not self._has_other_sources()
+        own = list(
+            count_samples(self.documents, recipe.max_lost, [(self, None)], is_exact=is_exact)
+        )
+        for change in own:
             if change.num_redone or is_accident:
                 num_lost = change.num_lost if is_accident else 0
                 yield replace(change, num_lost=num_lost, is_in_use=self.is_in_use)
+        if is_accident:
+            yield from self._add_up_losses(sum(change.num_lost for change in own))
 
         pack = recipe.pack
         if not with_packs or pack is None or (pack.mode, pack.outdated) == ("append", "keep"):
@@ -132,6 +138,47 @@ class Plan:
         changes = list(count_samples(packs, recipe.max_lost, plans, is_exact=is_exact))
         for change in changes or self._count_held_out(packs):
             yield replace(change, further_override=REMOVE if stops else "")
+
+    def _add_up_losses(self, num_own: int) -> Iterator[Change]:
+        """Yield the sum of earlier losses and the next run's ``num_own``, if it is too large."""
+        max_lost = self.recipe.max_lost
+        plans = [(self, None)]
+        for output, num_runs in self._earlier:
+            for change in count_samples(output, max_lost, plans, turnover=TURNOVER * num_runs):
+                # A run that loses nothing must not stop for what others have lost.
+                if change.loses_too_much and change.num_lost > num_own and self._loses_any():
+                    cause = f"{change.cause}, in this run and the {num_runs - 1} before it"
+                    yield replace(change, num_redone=0, cause=cause)
+
+    def _loses_any(self) -> bool:
+        changes = count_samples(self.documents, 1.0, [(self, None)], is_exact=True)
+        return any(change.num_lost for change in changes)
+
+    @cached_property
+    def _earlier(self) -> list[tuple[Output | None, int]]:
+        storage = self.recipe.storage
+        assert self._stored_documents is not None
+        versions = list_earlier(storage, self._stored_documents, self.recipe.max_lost)
+        return [(losses.open_documents(storage, record), count) for record, count in versions]
+
+    @property
+    def allowed_loss(self) -> float:
+        """The fraction that the run may lose. New settings are free until it has outputs."""
+        earlier = self._stored_documents
+        if earlier is None:
+            return 1.0
+        is_trial = self._has_new_settings(earlier.inputs) and not self.is_in_use
+        return 1.0 if is_trial else self.recipe.max_lost
+
+    def has_new_rules(self, output: Output) -> bool:
+        """Return whether the decisions have other settings than those that an output has used."""
+        table = Tables.DECISIONS.of(self.recipe.dataset)
+        return table in output.inputs and self._has_new_settings({table: output.inputs[table]})
+
+    def _has_new_settings(self, used: Mapping[str, str]) -> bool:
+        """Return whether the known tables have other settings than an output has ``used``."""
+        known = (self.records.get(table) for table in used)
+        return any(record and record.settings != used[record.table] for record in known)
 
     def _count_held_out(self, packs: Output | None) -> Iterator[Change]:
         """Yield what a larger `hold_out` takes from the packs, before the new split is drawn."""
@@ -164,8 +211,8 @@ class Plan:
         output = losses.open_export(export)
         return count_samples(output, self.recipe.max_lost, [(self, selection)], is_exact=True)
 
-    def judge(self, con: duckdb.DuckDBPyConnection, selection: str | None) -> Verdicts:
-        """Return what becomes of the samples, given the name of a selection for some packs."""
+    def judge(self, con: duckdb.DuckDBPyConnection, selection: str | None) -> State:
+        """Return the state after the run, given the name of a selection for some packs."""
         recipe = self.recipe
         storage = recipe.storage
         samples = []
@@ -177,8 +224,8 @@ class Plan:
                 samples.append(f"(FROM {scan(storage, record)} WHERE NOT {is_missing})")
                 gone.append(f"SELECT sample_id FROM {scan(storage, record)} WHERE {is_missing}")
         if not self.missing.is_certain:  # Even the samples that the tables lack may return.
-            present = f"(FROM stored) EXCEPT ({losses.union(gone)})"
-            return Verdicts(present, present)
+            present = f"(FROM stored) EXCEPT ({union(gone)})"
+            return State(present, present)
         if not self.is_in_use:
             return losses.judge(storage, samples)
 
@@ -195,7 +242,7 @@ class Plan:
             losses.select_excluded(storage, record, needs_level=selection is not None)
             for record in self._select(names)
         ]
-        return losses.judge(storage, samples, decisions, previews, others)
+        return losses.judge(storage, samples, decisions, previews, others, self.records)
 
     def list_unscored(self) -> list[tuple[Source, TableRecord]]:
         """Return each source with its samples, if the new ones may not have been read yet."""
@@ -210,23 +257,24 @@ class Plan:
     def gpu_s(self) -> float:
         """The GPU time of all tables up to the dataset's tokens."""
         recipe = self.recipe
-        tables = dict(self._stored_documents.inputs)
+        tables = dict(self._used_settings)
         tables |= {Tables.TOKENS.of(recipe.tokens_name): ""} if recipe.tokenize else {}
         records = (load_record(recipe.storage, *item) for item in tables.items())
         return sum(count_gpu_s(recipe.storage, record) for record in records if record)
 
     @cached_property
-    def _stored_documents(self) -> TableRecord:
-        record = load_record(self.recipe.storage, Tables.DOCUMENTS.of(self.recipe.dataset))
-        assert record is not None
-        return record
+    def _stored_documents(self) -> TableRecord | None:
+        return load_record(self.recipe.storage, Tables.DOCUMENTS.of(self.recipe.dataset))
+
+    @property
+    def _used_settings(self) -> Mapping[str, str]:
+        return self._stored_documents.inputs if self._stored_documents else {}
 
     def _has_other_sources(self) -> bool:
         """Return whether the user has changed the settings of the sources, or removed one."""
-        used = self._stored_documents.inputs
         return any(
             table not in self.records or self.records[table].settings != settings
-            for table, settings in used.items()
+            for table, settings in self._used_settings.items()
             if parse_table(table).kind == Tables.SAMPLES
         )
 
@@ -239,9 +287,10 @@ def count_samples(
     output: Output | None,
     max_lost: float,
     plans: Sequence[tuple[Plan, str | None]],
-    known: Sequence[Verdicts] = (),
+    known: Sequence[State] = (),
     *,
     is_exact: bool = False,
+    turnover: float = 0.0,
 ) -> Iterator[Change]:
     """Yield what an output would redo and lose, unless it keeps all of its samples.
 
@@ -249,30 +298,50 @@ def count_samples(
         output: The stored documents, packs or export, or None if there are none.
         max_lost: The fraction of its samples that it may lose.
         plans: The plan of each dataset that it takes samples from, with the name of its selection.
-        known: The verdicts for further samples.
-        is_exact: Whether to look for moved files also if their number stops no run.
+        known: The later states of further samples.
+        is_exact: Whether to count the samples also if they are too few to stop a run.
+        turnover: Up to this fraction of the output, new samples make up for lost ones.
     """
     if output is None or not len(output.ids):
         return
+    num_stored = round(len(output.ids) / output.fraction)
     storage = plans[0][0].recipe.storage if plans else output.storage
     with databases.borrow(storage, *databases.machine_limits()) as con:
         con.register("stored", output.ids)
-        verdicts = losses.combine([*known, *(plan.judge(con, name) for plan, name in plans)])
-        num_lost, num_absent, reason = losses.find_losses(con, output, verdicts)
-        if not num_lost:
-            return
-        num_stored = round(len(output.ids) / output.fraction)
-        is_certain = all(plan.missing.is_certain for plan, _ in plans)
+        after = combine([*known, *(plan.judge(con, name) for plan, name in plans)])
+        compared = f"FROM ({after.kept}) WHERE {output.condition}"
+        con.execute(f"CREATE OR REPLACE TEMP TABLE kept AS {compared}")
+        [(num_left,)] = con.execute(
+            "SELECT count(*) FROM stored ANTI JOIN kept USING (sample_id)"
+        ).fetchall()
         # Only the dataset's own line has the GPU time, so that it counts once.
-        owners = [plan for plan, _ in plans if output is plan.documents and num_absent]
+        owners = [plan for plan, _ in plans if output is plan.documents and num_left]
         gpu_s_per_sample = sum(plan.gpu_s for plan in owners) / num_stored
 
-        is_large = num_lost > min(max_lost, MAX_LOST) * num_stored
-        matters = is_large or num_absent * gpu_s_per_sample > MAX_GPU_S
+        def may_need_consent(count: float) -> bool:
+            is_large = count > min(max_lost, MAX_LOST) * num_stored
+            return is_large or count * gpu_s_per_sample > MAX_GPU_S
+
+        if not num_left or not (is_exact or may_need_consent(num_left / output.fraction)):
+            return  # Most nights end here.
+        if output.fraction == 1:  # Otherwise, duplicates need the originals of other samples too.
+            after = replace(after, kept="FROM kept")
+        before = State(output.present_sql, "FROM stored")
+        has_new_rules = any(plan.has_new_rules(output) for plan, _ in plans)
+        counts = compare(con, before, after, output.condition, has_new_rules=has_new_rules)
+        kept = {fate: round(count.num_kept / output.fraction) for fate, count in counts.items()}
+        num_absent = kept[Fate.DELETED]
+        num_lost = num_absent + kept[Fate.REJECTED]
+        num_spare = kept[Fate.ADDED] + kept[Fate.KEPT] - kept[Fate.DISPLACED]
+        num_made_up = min(num_spare, round(turnover * num_stored))
+        if num_lost <= num_made_up:
+            return
+        reason = _find_main_reason(con)
+        is_certain = all(plan.missing.is_certain for plan, _ in plans)
         num_renamed = 0
-        if num_absent and is_certain and (is_exact or matters):
+        if num_absent and is_certain and (is_exact or may_need_consent(num_lost)):
             unscored = [item for plan, _ in plans for item in plan.list_unscored()]
-            num_renamed = min(num_absent, count_renamed(con, storage, output, verdicts, unscored))
+            num_renamed = min(num_absent, count_renamed(con, storage, output, after, unscored))
 
     left_out = f"are left out, mostly for `{reason}`" if reason else "are left out"
     causes = {
@@ -285,9 +354,18 @@ def count_samples(
         num_stored,
         "samples",
         num_redone=num_renamed,
-        num_lost=num_lost - num_renamed,
+        num_lost=max(num_lost - num_renamed - num_made_up, 0),
         cause=f"they {' or '.join(cause for cause, count in causes.items() if count)}",
         gpu_s=num_renamed * gpu_s_per_sample,
         precision="up to" if not is_certain else "about" * (output.fraction < 1),
         max_lost=max_lost,
     )
+
+
+def _find_main_reason(con: duckdb.DuckDBPyConnection) -> str | None:
+    """Return the most frequent reason of the newly rejected samples in the table ``fates``."""
+    rows = con.execute(f"""
+        SELECT reason FROM fates WHERE fate = '{Fate.REJECTED}' AND reason IS NOT NULL
+        GROUP BY reason ORDER BY count(*) DESC, reason LIMIT 1
+    """).fetchall()
+    return rows[0][0] if rows else None

@@ -14,7 +14,8 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.tables.stored_files import list_stored_files
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_reader import split_batches
-from nextscale.pipelines.plan.losses import Output, Verdicts
+from nextscale.pipelines.plan.fates import Fate, State
+from nextscale.pipelines.plan.losses import Output
 from nextscale.pipelines.plan.sampled_rows import MAX_ROWS
 from nextscale.pipelines.sources.contents import identify_contents
 from nextscale.pipelines.sources.read import load_order, read_media
@@ -27,28 +28,29 @@ def count_renamed(
     con: duckdb.DuckDBPyConnection,
     storage: Storage,
     output: Output,
-    verdicts: Verdicts,
+    after: State,
     unscored: Sequence[tuple[Source, TableRecord]],
 ) -> int:
-    """Return how many absent samples of the table ``lost`` have their content in another sample.
+    """Return how many deleted samples of an output have their content in another sample.
 
     Args:
-        con: The connection that has the result of `find_losses`.
+        con: The connection that has the result of `fates.compare`.
         storage: The workspace.
         output: What would lose the samples.
-        verdicts: What becomes of the samples.
+        after: The state after the run.
         unscored: The sources whose samples may not have hashes yet, with their tables.
     """
     con.execute(f"CREATE OR REPLACE TEMP VIEW contents AS {_select_all_contents(storage)}")
+    deleted = f"FROM fates WHERE was_kept AND fate = '{Fate.DELETED}'"
     # A clip that is cut differently still has its footage.
     [(count,)] = con.execute(f"""
         SELECT count(DISTINCT old.sample_id)
-        FROM (FROM contents SEMI JOIN (FROM lost WHERE is_absent) USING (sample_id)) AS old
-        SEMI JOIN (FROM contents SEMI JOIN ({verdicts.remaining}) USING (sample_id)) AS new
+        FROM (FROM contents SEMI JOIN ({deleted}) USING (sample_id)) AS old
+        SEMI JOIN (FROM contents SEMI JOIN ({after.kept}) USING (sample_id)) AS new
         ON old.content_hash = new.content_hash
             AND coalesce(old.start_s < new.end_s, true) AND coalesce(new.start_s < old.end_s, true)
     """).fetchall()
-    estimates = (_estimate_unscored(con, storage, output, verdicts, *item) for item in unscored)
+    estimates = (_estimate_unscored(con, storage, output, after, *item) for item in unscored)
     return round(count / output.fraction + sum(estimates))
 
 
@@ -70,14 +72,14 @@ def _estimate_unscored(
     con: duckdb.DuckDBPyConnection,
     storage: Storage,
     output: Output,
-    verdicts: Verdicts,
+    after: State,
     source: Source,
     samples: TableRecord,
 ) -> float:
     """Read some samples without a hash, and estimate how many of all replace an absent one."""
     unhashed = f"""
         {scan(storage, samples)} ANTI JOIN contents USING (sample_id)
-        SEMI JOIN ({verdicts.present}) USING (sample_id) WHERE error IS NULL
+        SEMI JOIN ({after.present}) USING (sample_id) WHERE error IS NULL
     """
     [(num_unhashed,)] = con.execute(f"SELECT count(*) FROM {unhashed}").fetchall()
     if not num_unhashed:
@@ -88,7 +90,7 @@ def _estimate_unscored(
     [(count,)] = con.execute(f"""
         SELECT count(DISTINCT sample_id) FROM contents SEMI JOIN hashed USING (content_hash)
         SEMI JOIN ({output.ids_sql}) USING (sample_id)
-        ANTI JOIN ({verdicts.present}) USING (sample_id)
+        ANTI JOIN ({after.present}) USING (sample_id)
     """).fetchall()
     return float(count * num_unhashed / len(rows))
 

@@ -19,15 +19,24 @@ MAX_ROWS = 2_000
 MAX_PARTS = 32
 
 
+class Work(NamedTuple):
+    """How much a phase has to do, in requests, images or rows."""
+
+    total: int
+    num_redone: int  # This counts the stored answers or rows that it replaces.
+    precision: str  # As in `Change`.
+
+
 class Sample(NamedTuple):
     """Some of the rows that a phase has to compute."""
 
     rows_by_part: dict[int, pa.Table]
     weight: float  # How many rows each of them stands for.
 
-    def estimate(self, count: int) -> tuple[int, str]:
-        """Extrapolate a count to all rows, and return it with its `Change.precision`."""
-        return round(count * self.weight), "" if self.weight == 1 else "about"
+    def estimate(self, total: int, num_redone: int) -> Work:
+        """Extrapolate counts from these rows to all."""
+        precision = "" if self.weight == 1 else "about"
+        return Work(round(total * self.weight), round(num_redone * self.weight), precision)
 
 
 def sample_rows(job: Job, condition: pc.Expression | None = None) -> Sample:

@@ -1,7 +1,10 @@
 """``nextscale stats --since TAG``: what has changed in the samples and settings of a recipe."""
 
 import json
+import re
 from collections.abc import Iterator
+from difflib import SequenceMatcher
+from itertools import islice
 from typing import Any
 
 import duckdb
@@ -13,6 +16,8 @@ from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.plan import losses
+from nextscale.pipelines.plan.fates import NO_IDS, State, compare
 from nextscale.pipelines.recipes.built_in import split_tag
 from nextscale.pipelines.recipes.locate import workspace_path
 from nextscale.pipelines.recipes.tagged import TODAY, freeze_recipes
@@ -21,6 +26,8 @@ from nextscale.tools.recipe_tables import find_scope
 
 MAX_ROWS = 30
 _MAX_VALUE_CHARS = 200
+_MAX_PASSAGE_CHARS = 600
+_CONTEXT_WORDS = 4  # A passage has this many unchanged words on either side.
 # The title of each table, the column that groups it, and the samples that it counts.
 _TABLES = (
     ("kept, by source", "source", "status = 'kept'"),
@@ -43,10 +50,6 @@ _PACKED = """
     JOIN (SELECT DISTINCT ON (doc_id) * FROM {schema}.results ORDER BY key) USING (doc_id)
     WHERE pack IS NOT NULL AND NOT ends_with(pack_set, '-validation') GROUP BY ALL
 """
-_RECAPTIONED = """
-    SELECT count(*) FROM {schema}.results AS old JOIN results AS new USING (dataset, sample_id)
-    WHERE old.status = 'kept' AND new.status = 'kept' AND old.caption IS DISTINCT FROM new.caption
-"""
 
 
 def change_lines(name: str, overrides: config.Overrides, since: str) -> Iterator[str]:
@@ -67,6 +70,11 @@ def change_lines(name: str, overrides: config.Overrides, since: str) -> Iterator
     limits = databases.machine_limits()
     earlier_scope = find_scope(f"{file}@{since}", {"workspace": storage.root})
     with catalog.connect(storage, *limits, query="results", scope=scope) as con:
+        assert earlier_scope is not None
+        for dataset in dict.fromkeys([*scope.datasets, *earlier_scope.datasets]):
+            is_used = (dataset in earlier_scope.datasets, dataset in scope.datasets)
+            yield _count_fates(con, dataset, (Storage(storage.root, since), storage), is_used)
+
         views = catalog.make_views(Storage(storage.root, since), "results", scope=earlier_scope)
         con.execute("".join(catalog.in_schema(since, views)))
         for title, column, condition in _TABLES:
@@ -81,11 +89,27 @@ def change_lines(name: str, overrides: config.Overrides, since: str) -> Iterator
             yield ""
             rows = con.execute(_COUNTS.format(old=old, new=new)).fetchall()
             yield from _table("packed, by source", rows)
-        [(num_recaptioned,)] = con.sql(_RECAPTIONED.format(schema=quote(since))).fetchall()
-        yield ""
-        yield f"kept samples with another caption: {num_recaptioned:,}"
     yield ""
     yield from _setting_lines(earlier, freeze_recipes(name, overrides))
+
+
+def _count_fates(
+    con: duckdb.DuckDBPyConnection,
+    dataset: str,
+    versions: tuple[Storage, Storage],
+    is_used: tuple[bool, bool],
+) -> str:
+    """Return the line with the fates of a dataset's samples, which a version may not have used."""
+    states = []
+    rules = set()
+    for storage, has_dataset in zip(versions, is_used, strict=True):
+        state = losses.open_dataset(storage, dataset) if has_dataset else None
+        states.append(state or State(NO_IDS, NO_IDS))
+        decisions = load_record(storage, Tables.DECISIONS.of(dataset))
+        rules.add(decisions and decisions.settings)
+    before, after = states
+    counts = compare(con, before, after, has_new_rules=len(rules) > 1)
+    return f"{dataset}: {', '.join(f'{count.total:,} {fate}' for fate, count in counts.items())}"
 
 
 def _select(con: duckdb.DuckDBPyConnection, results: str, column: str, condition: str) -> str:
@@ -116,9 +140,29 @@ def _setting_lines(earlier: dict[str, Any], later: dict[str, Any]) -> Iterator[s
     changed = sorted(path for path in old | new if old.get(path) != new.get(path))
     yield "settings:" if changed else "settings: no change"
     for path in changed:
-        before = old.get(path, "not set")
-        after = new.get(path, "not set")
-        yield f"  {path}: {before[:_MAX_VALUE_CHARS]} -> {after[:_MAX_VALUE_CHARS]}"
+        for before, after in _list_differences(old.get(path, "not set"), new.get(path, "not set")):
+            yield f"  {path}: {before} -> {after}"
+
+
+def _list_differences(before: str, after: str) -> Iterator[tuple[str, str]]:
+    """Yield two short values as they are, and else each of their passages that differs."""
+    if max(len(before), len(after)) <= _MAX_VALUE_CHARS:
+        yield before, after
+        return
+    old, new = (re.findall(r"\w+\W*|\W+", value) for value in (before, after))
+    passages = SequenceMatcher(None, old, new).get_grouped_opcodes(_CONTEXT_WORDS)
+    for passage in islice(passages, MAX_ROWS):
+        _, old_start, _, new_start, _ = passage[0]
+        _, _, old_end, _, new_end = passage[-1]
+        yield _quote_passage(old, old_start, old_end), _quote_passage(new, new_start, new_end)
+
+
+def _quote_passage(words: list[str], start: int, end: int) -> str:
+    text = "".join(words[start:end])
+    if len(text) > _MAX_PASSAGE_CHARS:
+        half = _MAX_PASSAGE_CHARS // 2
+        text = f"{text[:half]} ... {text[-half:]}"
+    return "..." * (start > 0) + text + "..." * (end < len(words))
 
 
 def _list_settings(recipes: dict[str, Any]) -> dict[str, str]:

@@ -1,43 +1,95 @@
-"""Find out from stored tables alone whether packs still match a dataset."""
+"""Find out from stored tables alone whether packs still match a dataset, and what updates them."""
 
+import shlex
+from contextlib import suppress
+from dataclasses import replace
+
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import databases
-from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, is_computed_from, load_record
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables
+from nextscale.infra.tables.records import TableRecord, is_computed_from, load_record, run_of
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.plan import losses
+from nextscale.pipelines.plan.changes import REMOVE
+from nextscale.pipelines.plan.fates import Fate, State, compare, union
+
+_LEFT = (Fate.DELETED, Fate.REJECTED, Fate.DISPLACED, Fate.WITHDRAWN)
 
 
 def describe_outdated(storage: Storage, dataset: str, packs: TableRecord) -> str:
     """Return why packs with tokens of a dataset are outdated, or "" if they are not."""
-    num_rejected = _count_rejected(storage, dataset, packs)
-    if num_rejected:
-        return f"it has {count_of(num_rejected, 'samples')} that the dataset no longer keeps"
+    changes = _describe_samples(storage, dataset, packs)
+    if changes:
+        return changes
     if packs.metadata.get("num_outdated"):
         return f"it has {count_of(packs.metadata['num_outdated'], 'outdated documents')}"
+    return "the documents have changed since" * _has_other_documents(storage, dataset, packs)
 
+
+def update_command(storage: Storage, packs: TableRecord, own_table: str = "") -> str:
+    """Return the command that updates packs. ``own_table`` are those of the dataset's own level."""
+    run = run_of(storage, packs) or {}
+    arguments = ["nextscale", "pack", run.get("recipe") or "RECIPE"]
+    is_mixture = Tables.DECISIONS.of(run.get("dataset", "")) not in packs.inputs
+    if not is_mixture:
+        if packs.table.removesuffix(VALIDATION_SUFFIX) != own_table:
+            arguments.append(f"documents.level={packs.metadata['level']}")
+        arguments.append(REMOVE)
+    return shlex.join(arguments)
+
+
+def _describe_samples(storage: Storage, dataset: str, packs: TableRecord) -> str:
+    """Return what has become of the samples since they were packed. Large packs get an estimate."""
+    packed = losses.open_packs(storage, packs.table)
+    today = losses.open_dataset(storage, dataset)
+    if packed is None or today is None:
+        return ""
+    then = _open_when_packed(storage, dataset, packs) or today
+    # The packs of a mixture also have the samples of other datasets.
+    own = f"FROM packed SEMI JOIN ({union([then.present, today.present])}) USING (sample_id)"
+    ids = packed.ids
+    with databases.borrow(storage, *databases.machine_limits()) as con:
+        con.register("packed", ids)
+        before = State(own, own) if then == today else replace(then, kept=own)
+        of_packed = compare(con, before, today, packed.condition)
+        of_dataset = {} if then == today else compare(con, then, today, packed.condition)
+
+    def describe(noun: str, *counts: int) -> list[str]:
+        return [count_of(round(sum(counts) / packed.fraction), noun)] if sum(counts) else []
+
+    left = describe("samples", *(of_packed[fate].num_kept for fate in _LEFT))
+    outdated = [f"{text} that the dataset no longer keeps" for text in left]
+    for fate in (Fate.REPLACED, Fate.RECAPTIONED):
+        outdated += describe(f"{fate} samples", of_packed[fate].num_kept)
+    arrived = (of_dataset[fate].num_kept for fate in (Fate.ADDED, Fate.KEPT) if of_dataset)
+    clauses = [f"it has {' and '.join(outdated)}"] if outdated else []
+    clauses += [f"the dataset has gained {text}" for text in describe("samples", *arrived)]
+    return ", and ".join(clauses)
+
+
+def _open_when_packed(storage: Storage, dataset: str, packs: TableRecord) -> State | None:
+    """Return the state of a dataset when packs were written, unless its tables have expired."""
+    run = run_of(storage, packs)
+    if run is not None and not isinstance(storage.as_of, str):  # A tag's tables do not change.
+        with suppress(ConfigError):
+            return losses.open_dataset(replace(storage, as_of=run["started_unix_s"]), dataset)
+    return None
+
+
+def _has_other_documents(storage: Storage, dataset: str, packs: TableRecord) -> bool:
+    """Return whether the packed tokens come from other documents, as after a new crop."""
     table = Tables.DOCUMENTS.of(dataset)
+    latest = load_record(storage, table)
     for name in filter(Tables.TOKENS.includes, packs.inputs):
         tokens = load_record(storage, name, packs.inputs[name])
         if tokens is None or table not in tokens.inputs:
             continue
-        documents = load_record(storage, table, tokens.inputs[table])
-        if documents is None or not is_computed_from(tokens, documents.parts):
-            return "the documents have changed since"
-    return ""
-
-
-def _count_rejected(storage: Storage, dataset: str, packs: TableRecord) -> int:
-    """Return how many packed samples the decisions reject. Large packs get an estimate."""
-    packed = losses.open_packs(storage, packs.table)
-    decisions = load_record(storage, Tables.DECISIONS.of(dataset))
-    if packed is None or decisions is None or not decisions.parts:
-        return 0
-    rejected = f"FROM {scan(storage, decisions)} WHERE status <> 'kept' AND {packed.condition}"
-    ids = packed.ids
-    with databases.borrow(storage) as con:
-        con.register("packed", ids)
-        query = f"SELECT count(*) FROM packed SEMI JOIN ({rejected}) USING (sample_id)"
-        [(count,)] = con.execute(query).fetchall()
-    return round(int(count) / packed.fraction)
+        used = load_record(storage, table, tokens.inputs[table])
+        if used is None or latest is None:
+            return True
+        # Other levels and mixtures have their own versions, but new rules replace a version.
+        is_replaced = (used.row_spec, used.row_filter) == (latest.row_spec, latest.row_filter)
+        if not is_computed_from(tokens, (latest if is_replaced else used).parts):
+            return True
+    return False

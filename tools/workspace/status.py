@@ -3,6 +3,8 @@
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +19,14 @@ from nextscale.infra.tables.names import Tables, parse_table, stage_of
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.waiting import announce_if_slow
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.status import Comparison, State, state_of
+from nextscale.pipelines.engine.status import (
+    Comparison,
+    DryRun,
+    State,
+    list_refused,
+    state_of,
+    using_refused_work,
+)
 from nextscale.pipelines.mixtures.checks import load_recipes
 from nextscale.pipelines.mixtures.components import distinct_datasets
 from nextscale.pipelines.mixtures.dry_run import compare_packs, preview_packs, walk_dataset
@@ -28,7 +37,7 @@ from nextscale.pipelines.plan.plan import Plan
 from nextscale.pipelines.plan.redone import plan_new_settings
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import walk_dry
-from nextscale.pipelines.sources.listing import list_sources
+from nextscale.pipelines.sources.listing import Listings, list_sources
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.train.train import train_state
 from nextscale.tokenize_offline.published.weights import PublishedWeights
@@ -95,6 +104,8 @@ def _plan_lines(changes: Sequence[Change]) -> Iterator[str]:
     consents = list(filter(None, (name_override(changes), "--yes" * needs_yes(changes))))
     if consents:
         yield f"plan: this needs {' and '.join(consents)}"
+    if not needs_yes(changes) and needs_yes([replace(item, precision="") for item in changes]):
+        yield "plan: this may need --yes"
 
 
 def _with_activity(state: State, leases: Sequence[Lease]) -> State:
@@ -187,9 +198,8 @@ def survey_dataset(recipe: Recipe) -> Survey:
     needs_download = isinstance(recipe.tokenizer, PublishedWeights)
     skips_tokens = needs_download and not storage.names(tokens_table)
     listings = list_sources(recipe.sources)
-    dry_run = walk_dry(recipe, "curate" if skips_tokens else "pack", listings)
-    plan = Plan.before_run(recipe, dry_run.comparisons, listings)
-    changes = _list_changes(plan, dry_run.comparisons)
+    walk = partial(walk_dry, recipe, "curate" if skips_tokens else "pack", listings)
+    dry_run, plan, changes = _plan_dataset(recipe, listings, walk)
     for export in plan.exports:
         changes += plan.count_export(export, export.read_json(MARKER)["images"])
 
@@ -215,11 +225,11 @@ def survey_mixture(mixture: Mixture, folder: Path) -> Survey:
     for recipe in (*later_recipes, *distinct_datasets(recipes)):
         listings = list_sources(recipe.sources)
         if recipe in later_recipes:
-            dry_run = walk_dry(recipe, "curate", listings)
+            walk = partial(walk_dry, recipe, "curate", listings)
         else:
-            dry_run = walk_dataset(mixture, recipes, recipe, listings)
-        plans[recipe.tokens_name] = Plan.before_run(recipe, dry_run.comparisons, listings)
-        changes += _list_changes(plans[recipe.tokens_name], dry_run.comparisons)
+            walk = partial(walk_dataset, mixture, recipes, recipe, listings)
+        dry_run, plans[recipe.tokens_name], own_changes = _plan_dataset(recipe, listings, walk)
+        changes += own_changes
         comparisons += dry_run.comparisons
 
     if not any(comparison.is_outdated for comparison in comparisons):
@@ -237,26 +247,40 @@ def survey_mixture(mixture: Mixture, folder: Path) -> Survey:
         states.append(State(packs_table, "waiting", f"for {waits_for}"))
         changes += preview_packs(mixture, recipes, plans)
     elif last.is_outdated:
-        changes += plan_packs(storage, last.table, mixture.max_lost_of_packs)
+        changes += plan_packs(storage, last.table, mixture.max_lost_of_packs, is_exact=True)
     if last.table.table == packs_table and last.record and mixture.train is not None:
         states.append(train_state(mixture, last.record))
     return Survey(states, list(dict.fromkeys(changes)))
+
+
+def _plan_dataset(
+    recipe: Recipe, listings: Listings, walk: Callable[[], DryRun]
+) -> tuple[DryRun, Plan, list[Change]]:
+    """Return the dry run of a dataset, its plan and its changes."""
+    dry_run = walk()
+    comparisons = dry_run.comparisons
+    outdated = [item.table.table for item in comparisons if item.is_outdated]
+    # A refused run has found numbers that the visible tables do not show.
+    if any(list_refused(recipe.storage, table) for table in outdated):
+        with using_refused_work():
+            comparisons = walk().comparisons
+    plan = Plan.before_run(recipe, comparisons, listings)
+    return dry_run, plan, _list_changes(plan, comparisons) if outdated else []
 
 
 def _list_changes(plan: Plan, comparisons: Sequence[Comparison]) -> list[Change]:
     """Return all that a `Guard` would find, as far as it is known before the run."""
     recipe = plan.recipe
     outdated = [comparison for comparison in comparisons if comparison.is_outdated]
-    if not outdated:
-        return []
     tables = (comparison.table for comparison in outdated)
     packs = [table for table in tables if isinstance(table, PackTable)]
     changes = list(plan.count_dataset(with_packs=not packs, is_exact=True))
     changes += plan_new_settings(recipe.storage, outdated)
     for comparison in outdated:
-        changes += () if comparison.waits_for else plan.count_rows(comparison)
+        if not comparison.waits_for:
+            changes += plan.count_rows(comparison, is_complete=True)
     for table in packs:
-        changes += plan_packs(recipe.storage, table, recipe.max_lost)
+        changes += plan_packs(recipe.storage, table, recipe.max_lost, is_exact=True)
     return changes
 
 

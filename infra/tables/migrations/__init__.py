@@ -4,4 +4,5 @@
 8   One store has both.
 9   The tables `upgrade.FORMER_TABLES` are gone, and a record's ``row_filter`` has fields.
 10  No score is left that a user's network may have computed with dropout.
+11  Tokens and features have the keys of their images, and no hash alone forgets an image.
 """

@@ -26,6 +26,7 @@ from nextscale.infra.tables.migrations.dropout import (
 )
 from nextscale.infra.tables.migrations.forgotten_by_hash import reread_forgotten
 from nextscale.infra.tables.migrations.formats import FORMAT, read_workspace_format
+from nextscale.infra.tables.migrations.image_keys import store_image_keys
 from nextscale.infra.tables.migrations.old_answers import PIXEL_KEYS, name_image_question
 from nextscale.infra.tables.migrations.replaced_shards import remove_replaced_shards
 from nextscale.infra.tables.names import Tables
@@ -97,6 +98,7 @@ def _upgrade(storage: Storage, parallel_map: ParallelMap) -> None:
         remove_replaced_shards(storage)
     if found < FORMAT:
         reread_forgotten(storage, parallel_map)
+        store_image_keys(storage, parallel_map)
         _mark_records(storage)  # From here on, earlier versions refuse the workspace.
 
     sizes = _list_own_files(storage, FORMER_ANSWERS)

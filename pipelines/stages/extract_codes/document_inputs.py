@@ -1,6 +1,5 @@
 """The input of the phases that tokenize: documents with their pixels, and what is known of them."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 
@@ -9,6 +8,7 @@ import pyarrow as pa
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.image_keys import list_keys, read_documents
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
@@ -17,7 +17,7 @@ from nextscale.pipelines.sources.document_pixels import ROOTS, order_by_source, 
 from nextscale.pipelines.stages.extract_codes.known_codes import (
     KnownPart,
     KnownParts,
-    has_unknown_images,
+    find_unknown,
     look_up_images,
     source_part,
 )
@@ -64,11 +64,19 @@ class DocumentInput:
             return loaded
         return loaded.append_column(KNOWN_IMAGES, look_up_images(storage, known, stored))
 
-    def has_unknown_images(self, storage: Storage, part: int) -> bool:
-        """Return whether a part has an image whose codes cannot be copied."""
-        return has_unknown_images(storage, self._known_for(part), self.documents.path(part))
+    def count_unknown_images(
+        self, storage: Storage, table: str, part: int, ids: pa.Array
+    ) -> dict[str, int]:
+        """Return how many images of each of some documents have no result to copy to a table."""
+        keys_by_id = {
+            document["doc_id"]: [key.in_table(table) for key in list_keys(document)]
+            for document in read_documents(storage, self.documents.path(part), ids)
+        }
+        all_keys = [key for keys in keys_by_id.values() for key in keys]
+        unknown = find_unknown(storage, self._known_for(part), all_keys)
+        return {id_: sum(key in unknown for key in keys) for id_, keys in keys_by_id.items()}
 
-    def _known_for(self, part: int) -> Sequence[KnownPart]:
+    def _known_for(self, part: int) -> tuple[KnownPart, ...]:
         return self.known.get(source_part(self.documents.parts[part].origin), ())
 
     def _read_stored(self, storage: Storage, rows: pa.Table) -> pa.Table:

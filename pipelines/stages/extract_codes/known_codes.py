@@ -1,55 +1,38 @@
 """Find the codes or features that an image already has, so that a new text needs no encoder.
 
-Tokens do not say which pixels they were made from. The fingerprint of their part does: it
-identifies a stored part of documents, whose rows are in the same order.
+Each part of tokens or features stores the keys of its images (see `image_keys`).
 """
 
-import json
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
-import xxhash
+import pyarrow.compute as pc
 
-from nextscale.infra.schema import SOURCE_FILE
-from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.image_keys import IMAGE_KEYS, list_keys
 from nextscale.infra.tables.moves import origin_prefixes
-from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.tokenize_offline.extract_codes import (
-    IMAGE_FEATURES,
-    KNOWN_TYPE,
-    STAGE,
-    list_noise_ids,
-)
+from nextscale.pipelines.engine.row_inputs import read_row_inputs
+from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, KNOWN_TYPE
 
-_PIXEL_FIELDS = ("image", SOURCE_FILE)
-_READ_ROWS = 64
+_INDEX = pa.schema(
+    {"key": pa.uint64(), "part": pa.int64(), "row": pa.int64(), "position": pa.int64()}
+)
 
 
 class KnownPart(NamedTuple):
-    """The paths of a part of documents, and of the part with their tokens or features."""
+    """A part of tokens or of features."""
 
-    documents: str
-    version: str  # The part of documents has this version.
-    results: str
-    results_version: str
+    path: str
+    version: str
 
 
-KnownParts = Mapping[str, Sequence[KnownPart]]
+KnownParts = Mapping[str, tuple[KnownPart, ...]]
 """The known parts for each `source_part`."""
-
-
-class _Keys(NamedTuple):
-    """What the features of an image depend on, and what its codes depend on."""
-
-    features: str
-    codes: tuple[str, str, str]
 
 
 def source_part(origin: str) -> str:
@@ -57,96 +40,67 @@ def source_part(origin: str) -> str:
     return origin_prefixes(origin)[0]
 
 
-def find_known(documents: Iterable[TableRecord], results: Iterable[TableRecord]) -> KnownParts:
-    """Pair each part of tokens or features with the documents that it was computed from."""
-    stored = {
-        InputPart(part.origin, (part.version,)): (part, path)
-        for record in documents
-        for part, path in zip(record.parts, record.paths(), strict=True)
-    }
-    known: dict[str, list[KnownPart]] = defaultdict(list)
+def find_known(results: Iterable[TableRecord]) -> KnownParts:
+    """Group the parts of some tables of tokens or features by the source part of their images."""
+    known: dict[str, dict[KnownPart, None]] = defaultdict(dict)
     for record in results:
-        by_fingerprint = {
-            key.fingerprint(record.row_spec, record.row_filter): found
-            for key, found in stored.items()
-        }
-        for result, result_path in zip(record.parts, record.paths(), strict=True):
-            part, path = by_fingerprint.get(result.fingerprint, (None, ""))
-            # A takedown removes rows, but leaves the fingerprint.
-            if part and part.num_rows == result.num_rows:
-                pair = KnownPart(path, part.version, result_path, result.version)
-                if pair not in known[source_part(part.origin)]:
-                    known[source_part(part.origin)].append(pair)
-    return dict(known)
+        for part, path in zip(record.parts, record.paths(), strict=True):
+            if part.origin:  # A dry run has placeholders.
+                known[source_part(part.origin)][KnownPart(path, part.version)] = None
+    return {name: tuple(parts) for name, parts in known.items()}
 
 
-def look_up_images(storage: Storage, known: Sequence[KnownPart], documents: pa.Table) -> pa.Array:
+def look_up_images(storage: Storage, known: tuple[KnownPart, ...], documents: pa.Table) -> pa.Array:
     """Return for each image of each stored document its codes, or else its features, or null."""
-    rows = documents.select(["doc_id", "sample_ids", "segments"]).to_pylist()
-    samples = {tuple(row["sample_ids"] or ()) for row in rows}
-    found: dict[Any, Any] = {}
-    for part in known:
-        row_numbers = _number_rows(storage, part.documents, part.version)
-        numbers = sorted(number for ids in samples for number in row_numbers.get(ids, ()))
-        if not numbers:
-            continue
-        earlier = storage.read_rows(part.documents, numbers, version=part.version).to_pylist()
-        results = storage.read_rows(part.results, numbers, version=part.results_version).to_pylist()
-        for document, result in zip(earlier, results, strict=True):
-            assert document["doc_id"] == result["doc_id"], part
-            codes = [item for item in result.get("segments") or () if item["kind"] == "image"]
-            features = result.get(IMAGE_FEATURES) or ()
-            keys = _list_keys(document)
-            # A row has either codes or features, and a failed one has neither.
-            found.update(zip((key.codes for key in keys), codes, strict=False))
-            found.update(zip((key.features for key in keys), features, strict=False))
+    keys = [list_keys(row) for row in documents.select(["doc_id", "segments"]).to_pylist()]
+    wanted = [value for images in keys for key in images for value in key]
+    places_by_part = defaultdict(list)
+    for place in _find_places(storage, known, wanted).to_pylist():
+        places_by_part[known[place["part"]]].append(place)
 
-    images = [
-        [found.get(key.codes) or found.get(key.features) for key in _list_keys(row)] for row in rows
-    ]
+    found: dict[int, Any] = {}
+    for part, places in places_by_part.items():
+        numbers = sorted({place["row"] for place in places})
+        rows = storage.read_rows(part.path, numbers, version=part.version).to_pylist()
+        results = dict(zip(numbers, map(_list_results, rows), strict=True))
+        for place in places:
+            if results[place["row"]]:  # A failed row has none.
+                found[place["key"]] = results[place["row"]][place["position"]]
+    images = [[found.get(key.codes) or found.get(key.features) for key in row] for row in keys]
     return pa.array(images, KNOWN_TYPE)
 
 
-def has_unknown_images(storage: Storage, known: Sequence[KnownPart], documents: str) -> bool:
-    """Return whether the part of documents at this path has an image without known codes."""
-    with_codes = [part for part in known if Tables.TOKENS.includes(part.results)]
-    if not with_codes:
-        return True
-
-    keys: set[Hashable] = set()
-    for part in with_codes:
-        errors = storage.read_table(part.results, ["error"])["error"].to_pylist()
-        for document, error in zip(_read_documents(storage, part.documents), errors, strict=True):
-            # An image that the tokenizer has refused would not reach its network this time either.
-            if error is None or error["stage"] == STAGE:
-                keys.update(key.codes for key in _list_keys(document))
-    needed = (key.codes for row in _read_documents(storage, documents) for key in _list_keys(row))
-    return not keys.issuperset(needed)
+def find_unknown(storage: Storage, known: tuple[KnownPart, ...], keys: list[int]) -> set[int]:
+    """Return those of some keys that no known part has."""
+    return set(keys).difference(_find_places(storage, known, keys)["key"].to_pylist())
 
 
-def _read_documents(storage: Storage, path: str) -> Iterator[dict[str, Any]]:
-    """Yield the documents of a part, whose pixels may not fit into the memory together."""
-    with storage.open(path) as file:
-        for batch in pq.ParquetFile(file).iter_batches(_READ_ROWS, columns=["doc_id", "segments"]):
-            yield from batch.to_pylist()
+def read_keys(storage: Storage, path: str) -> pa.Array:
+    """Return the `IMAGE_KEYS` of a part of tokens or features, or nulls if it has none."""
+    digests = read_row_inputs(storage, path)
+    if IMAGE_KEYS.name not in digests.column_names:
+        return pa.nulls(len(digests), IMAGE_KEYS.type)
+    return digests[IMAGE_KEYS.name].combine_chunks()
 
 
-@lru_cache(maxsize=4)
-def _number_rows(storage: Storage, path: str, version: str) -> dict[tuple[str, ...], list[int]]:
-    """Return the row numbers of a part's documents by their samples, which outlast a new task."""
-    numbers = defaultdict(list)
-    all_ids = storage.read_table(without_media(path), ["sample_ids"])["sample_ids"].to_pylist()
-    for number, ids in enumerate(all_ids):
-        numbers[tuple(ids or ())].append(number)
-    return dict(numbers)
+def _list_results(row: dict[str, Any]) -> list[dict[str, Any]]:
+    codes = [segment for segment in row.get("segments") or () if segment["kind"] == "image"]
+    return codes or row.get(IMAGE_FEATURES) or []
 
 
-def _list_keys(document: dict[str, Any]) -> list[_Keys]:
-    segments = document["segments"] or ()
-    keys = []
-    for index, noise_id in list_noise_ids(segments, document["doc_id"]).items():
-        image = segments[index]
-        pixels = [image.get(name) for name in _PIXEL_FIELDS]
-        key = json.dumps(pixels, default=xxhash.xxh3_128_hexdigest)
-        keys.append(_Keys(key, (key, image["role"], noise_id)))
-    return keys
+def _find_places(storage: Storage, known: tuple[KnownPart, ...], keys: list[int]) -> pa.Table:
+    index = _read_index(storage, known)
+    return index.filter(pc.is_in(index["key"], pa.array(keys, pa.uint64())))
+
+
+@lru_cache(maxsize=2)
+def _read_index(storage: Storage, known: tuple[KnownPart, ...]) -> pa.Table:
+    """Return the key of each image in some parts, with its place. All slices share this result."""
+    tables = [_INDEX.empty_table()]
+    for number, part in enumerate(known):
+        keys = read_keys(storage, part.path)
+        rows = pc.list_parent_indices(keys).to_numpy()
+        positions = np.arange(len(rows)) - np.searchsorted(rows, rows)
+        columns = [keys.flatten(), np.full(len(rows), number), rows, positions]
+        tables.append(pa.table(columns, _INDEX))
+    return pa.concat_tables(tables).combine_chunks()

@@ -7,7 +7,7 @@ from nextscale.infra.schema import FEATURES, TOKENS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.migrations.default_tokenizer import refuse_bundled_codes
 from nextscale.infra.tables.names import Tables, noise_variant_table
-from nextscale.infra.tables.records import TableRecord, load_record, load_variants, load_versions
+from nextscale.infra.tables.records import TableRecord, load_record, load_variants
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import TableAction, materialize
@@ -41,6 +41,7 @@ def update_tokens(
             schema=FEATURES,
             operators=(ExtractFeatures.for_codes(recipe.tokenize.operator),),
             metadata={},
+            reads_features=False,
         )
         features.append(run(storage, with_known(storage, feature_phase)))
 
@@ -56,7 +57,7 @@ def with_known(storage: Storage, phase: Phase, *others: TableRecord) -> Phase:
     Those are tables of features, or of tokens with the same visual codes.
     """
     latest = load_record(storage, phase.table)
-    if latest and latest.fingerprint == phase.fingerprint:  # This spares reading all versions.
+    if latest and latest.fingerprint == phase.fingerprint:  # This spares reading the variants.
         return phase
 
     [documents] = phase.inputs
@@ -67,17 +68,10 @@ def with_known(storage: Storage, phase: Phase, *others: TableRecord) -> Phase:
     specs = {replace(phase, operators=(item,)).row_spec for item in formats}
     own = [latest, *load_variants(storage, phase.table)]
     results = [*(record for record in own if record and record.row_spec in specs), *others]
-
-    tables = {name for record in results for name in record.inputs}
-    stored = [
-        record
-        for table in sorted(filter(Tables.DOCUMENTS.includes, tables))
-        for record in load_versions(storage, table).values()
-    ]
-    return replace(phase, input=DocumentInput(documents, find_known(stored, results)))
+    return replace(phase, input=DocumentInput(documents, find_known(results)))
 
 
-def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[Phase]:
+def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[TokenPhase]:
     """Return the phases that tokenize the documents: one for each of ``tokenize.noise_variants``.
 
     The first one writes ``tokens/<dataset>-<level>``. The other tables differ from it only in the
@@ -90,7 +84,7 @@ def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[Phase]:
         refuse_bundled_codes(recipe.storage, Tables.TOKENS.of(recipe.tokens_name), bundled_id)
     pool = _choose_pool(recipe, section)
 
-    phases: list[Phase] = []
+    phases = []
     for number in range(section.noise_variants):
         operator = replace(section.operator, noise_variant=section.operator.noise_variant + number)
         phase = TokenPhase(
@@ -103,6 +97,8 @@ def token_phases(recipe: CodeSettings, documents: TableRecord) -> list[Phase]:
             pool=pool,
             inputs=(documents,),
             metadata=operator.metadata,
+            has_images=recipe.has_images,
+            reads_features=section.noise_variants > 1,
         )
         phases.append(phase)
     return phases

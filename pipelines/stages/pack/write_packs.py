@@ -17,7 +17,7 @@ from typing import Any
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import as_dict
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import RefusalError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -170,7 +170,7 @@ class PackTable(PackPhase, Table):
             "changed, or have too many repeats"
         )
         if self.outdated == "stop":
-            raise ConfigError(
+            raise RefusalError(
                 f"{self.table}: {problem}. Set pack.outdated=remove, after which training can "
                 "continue, or see docs/guides/lifecycle.md"
             )

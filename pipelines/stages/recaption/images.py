@@ -22,7 +22,6 @@ from nextscale.operators.media_columns import is_transient
 from nextscale.operators.operator import Operator
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.changed_images import ImageChanges
-from nextscale.pipelines.asking.asking_phase import AskingPhase
 from nextscale.pipelines.decisions.columns import (
     EMBEDDING,
     SAMPLE_COLUMNS,
@@ -41,6 +40,7 @@ from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
+from nextscale.pipelines.stages.recaption.untouched import CaptionPhase
 from nextscale.pipelines.stages.settings import FilterSettings
 from nextscale.pipelines.stages.transform_trial import try_transforms
 
@@ -135,7 +135,7 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)
 
-    phase = AskingPhase(
+    phase = CaptionPhase(
         table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
         schema=caption_schema(scorers),
@@ -158,6 +158,7 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
     needs_all_pixels = any("image" in operator.reads for operator in phase.operators)
     operators = with_probe if needs_all_pixels else phase.operators
     phase = replace(phase, operators=operators, spec={"operators": with_probe})
+    phase = phase.with_requests(caption)
     if not caption.asks_server or needs_all_pixels or caption.changes:
         return phase
 
@@ -200,8 +201,8 @@ def _scores_in(recipe: CaptionSettings, conditions: Sequence[str]) -> list[str]:
 
 
 def _use_stored_embeddings(
-    recipe: CaptionSettings, curated: Curated, phase: AskingPhase, kept: KeptInput, probe: Probe
-) -> AskingPhase:
+    recipe: CaptionSettings, curated: Curated, phase: CaptionPhase, kept: KeptInput, probe: Probe
+) -> CaptionPhase:
     """Let the caption phase read its encoder's features, if a score group has stored them."""
     stored_columns = {name for group in recipe.scores for name in recipe.stored_features(group)}
     encoders = encoders_of(phase.operators)

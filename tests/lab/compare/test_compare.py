@@ -192,7 +192,7 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
     assert set(codes) == {(1, 2)}
     # Without the known codes, this phase would need the tokenizer.
     variants = [arm.selection for arm in comparison.arms if arm.name in ("baseline", "recaptioned")]
-    known_codes = find_known([variants[0].documents], [variants[0].component.tokens])
+    known_codes = find_known([variants[0].component.tokens])
     source = DocumentInput(variants[1].documents, known_codes)
     storage = comparison.held_out.recipe.storage
     batch = source.load(storage, source.rows(storage, 0))

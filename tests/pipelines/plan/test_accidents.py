@@ -177,7 +177,9 @@ def test_a_new_transform_that_raises_for_half_of_the_images_is_a_loss(write_modu
     assert "lose 10 of its 20 samples" in command(*NIGHTLY, "--yes", status=2).splitlines()[-1]
     assert count_packed() == count_computed("tokens") == NUM_IMAGES
     write_tar("crawl/2.tar", [20])
-    command("curate", "crawl.yaml")
+    command("curate", "crawl.yaml", status=2)
+    assert select("SELECT count(*) FROM documents WHERE error IS NULL") == [NUM_IMAGES]
+    command("curate", "crawl.yaml", "max_lost=0.5")
     assert select("SELECT count(*) FROM documents WHERE error IS NULL") == [11]
 
 
