@@ -39,6 +39,7 @@ class State:
     reasons: tuple[str, ...] = ()  # These have the ``reason`` why a sample is out. The first wins.
     # These samples are only out because of others. A duplicate has the id of its ``original``.
     outranked: tuple[str, ...] = ()
+    waived: str = NO_IDS  # These are already displaced, and only kept because packs have them.
     contents: str = ""  # It has a ``value`` that identifies what each sample contains.
     captions: str = ""  # It has each sample's caption as its ``value``.
 
@@ -157,7 +158,7 @@ def _find_displaced(
 ) -> None:
     """Mark as many outranked samples as displaced as others have arrived."""
     [(num_gained,)] = con.execute("SELECT count(*) FROM fates WHERE is_kept").fetchall()
-    if not num_gained or not after.outranked:
+    if not after.outranked:
         return
     outranked = " UNION ALL ".join(f"({query})" for query in after.outranked)
     con.execute(f"CREATE OR REPLACE TEMP VIEW outranked AS {outranked}")
@@ -173,6 +174,11 @@ def _find_displaced(
         [(num_new,)] = con.execute(query).fetchall()
         num_places = min(num_gained, num_new)
 
+    con.execute(f"""
+        UPDATE fates SET fate = '{Fate.DISPLACED}' WHERE fate = '{Fate.REJECTED}'
+            AND sample_id IN ({union([before.waived])})
+            AND sample_id IN (SELECT sample_id FROM outranked WHERE original IS NULL)
+    """)
     # An arrival only replaces one of its duplicates. The others have become equal to each other.
     con.execute(f"""
         UPDATE fates SET fate = '{Fate.DISPLACED}' WHERE sample_id IN (

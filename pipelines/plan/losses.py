@@ -4,7 +4,7 @@ An output is a dataset's documents, its packs or an export. `fates.compare` find
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from types import MappingProxyType
 
@@ -23,12 +23,14 @@ from nextscale.infra.tables.names import Tables, Trait, has_trait, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, run_of
 from nextscale.packing.slices import IS_PLAIN_TEXT
 from nextscale.pipelines.decisions.decide import RELATIVE_RULES
+from nextscale.pipelines.decisions.waivers import WAIVED
 from nextscale.pipelines.plan.fates import NO_IDS, State, combine, union
 from nextscale.pipelines.stages.pack.packed_versions import list_version_files
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 
 # Ids are hashes, so those below a limit are a random sample. Larger outputs are estimated from it.
 MAX_SAMPLES = 1_000_000
+GLANCE_SAMPLES = 4_000  # This many show whether a loss is worth counting.
 
 
 @dataclass(frozen=True)
@@ -39,13 +41,23 @@ class Output:
     storage: Storage
     ids_sql: str  # A query for the column ``sample_id``, whose values may repeat.
     num_rows: int  # This is roughly the number of the samples.
-    inputs: Mapping[str, str] = field(default_factory=dict)  # These are as in a `TableRecord`.
-    documents: TableRecord | None = None  # Its record, if it is a table of documents.
+    record: TableRecord | None = None  # An export has none.
+    is_glance: bool = False
+
+    @property
+    def inputs(self) -> Mapping[str, str]:
+        return self.record.inputs if self.record else {}
 
     @property
     def fraction(self) -> float:
         """The fraction of the samples that is compared."""
-        return min(1.0, MAX_SAMPLES / max(self.num_rows, 1))
+        max_samples = GLANCE_SAMPLES if self.is_glance else MAX_SAMPLES
+        return min(1.0, max_samples / max(self.num_rows, 1))
+
+    @cached_property
+    def glance(self) -> "Output":
+        """The same output, of which only few samples are compared."""
+        return replace(self, is_glance=True) if self.num_rows > GLANCE_SAMPLES else self
 
     @property
     def condition(self) -> str:
@@ -60,15 +72,28 @@ class Output:
             query = f"SELECT DISTINCT sample_id FROM ({self.ids_sql}) WHERE {self.condition}"
             return con.sql(query).to_arrow_table()
 
+    def describe(self, kept: str) -> State:
+        """Return its state, given a query for its `ids`. Expired decisions add nothing to it."""
+        decided = [f"FROM {scan(self.storage, record)}" for record in self._decisions]
+        # Packs and exports may be updated long after their dataset, which has counted the arrivals.
+        is_dataset = self.record is not None and Tables.DOCUMENTS.includes(self.record.table)
+        present = union(decided if is_dataset else ())
+        waived = union(f"{rows} WHERE reason = '{WAIVED}'" for rows in decided)
+        return State(present, kept, waived=waived)
+
     @cached_property
-    def present_sql(self) -> str:
-        """A query for the other samples that the sources had then, as far as they are known."""
-        run = run_of(self.storage, self.documents) if self.documents else None
-        table = next(filter(Tables.DECISIONS.includes, self.inputs), None)
-        if run is None or table is None:
-            return NO_IDS
-        decisions = record_at(self.storage, table, run["started_unix_s"], self.inputs[table])
-        return f"FROM {scan(self.storage, decisions)}" if decisions and decisions.parts else NO_IDS
+    def _decisions(self) -> list[TableRecord]:
+        """The decisions of its dataset and of its selections, as they were when it was written."""
+        run = run_of(self.storage, self.record) if self.record else None
+        if run is None:
+            return []
+        records = (
+            record_at(self.storage, table, run["started_unix_s"], settings)
+            for kind in (Tables.DECISIONS, Tables.COMPONENT_DECISIONS)
+            for table, settings in self.inputs.items()
+            if kind.includes(table)
+        )
+        return [record for record in records if record and record.parts]
 
 
 def open_documents(storage: Storage, record: TableRecord | None) -> Output | None:
@@ -77,7 +102,7 @@ def open_documents(storage: Storage, record: TableRecord | None) -> Output | Non
         return None
     ids_sql = _select_samples(storage, record, f"error IS NULL OR NOT {is_loss('error')}")
     name = f"dataset {parse_table(record.table).name}"
-    return Output(name, storage, ids_sql, record.num_rows, record.inputs, record)
+    return Output(name, storage, ids_sql, record.num_rows, record)
 
 
 def open_packs(storage: Storage, table: str) -> Output | None:
@@ -90,7 +115,7 @@ def open_packs(storage: Storage, table: str) -> Output | None:
     # A repeat without a version is being removed, which the user has already accepted.
     rows = f"(FROM {scan_files(storage, paths, by_name=True)} WHERE version IS NOT NULL)"
     ids_sql = _select_planned(storage, rows, record.metadata["plan"])
-    return Output(table, storage, ids_sql, record.metadata["num_rows"], record.inputs)
+    return Output(table, storage, ids_sql, record.metadata["num_rows"], record)
 
 
 def open_export(export: Storage) -> Output | None:
@@ -127,6 +152,7 @@ def open_dataset(storage: Storage, dataset: str) -> State | None:
         outranked=tuple(
             query for item in deciding for query in select_outranked(storage, item, {})
         ),
+        waived=f"{results} WHERE reason = '{WAIVED}'",
         contents=f"""
             SELECT sample_id, list_sort(list((content_hash, start_s, end_s))) AS value
             FROM ({contents_sql(storage, joined)})

@@ -4,6 +4,7 @@ Before a run, the plan has what the stored tables and the listings show. Each ta
 updates adds to it, so it is checked again before each expensive table.
 """
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -302,31 +303,23 @@ def count_samples(
         is_exact: Whether to count the samples also if they are too few to stop a run.
         turnover: Up to this fraction of the output, new samples make up for lost ones.
     """
-    if output is None or not len(output.ids):
+    if output is None:
         return
-    num_stored = round(len(output.ids) / output.fraction)
     storage = plans[0][0].recipe.storage if plans else output.storage
+    # Only the dataset's own line has the GPU time, so that it counts once.
+    owners = [plan for plan, _ in plans if output is plan.documents]
+
+    def may_need_consent(fraction: float) -> bool:
+        gpu_s = sum(plan.gpu_s for plan in owners if fraction)
+        return fraction > min(max_lost, MAX_LOST) or fraction * gpu_s > MAX_GPU_S
+
     with databases.borrow(storage, *databases.machine_limits()) as con:
-        con.register("stored", output.ids)
         after = combine([*known, *(plan.judge(con, name) for plan, name in plans)])
-        compared = f"FROM ({after.kept}) WHERE {output.condition}"
-        con.execute(f"CREATE OR REPLACE TEMP TABLE kept AS {compared}")
-        [(num_left,)] = con.execute(
-            "SELECT count(*) FROM stored ANTI JOIN kept USING (sample_id)"
-        ).fetchall()
-        # Only the dataset's own line has the GPU time, so that it counts once.
-        owners = [plan for plan, _ in plans if output is plan.documents and num_left]
-        gpu_s_per_sample = sum(plan.gpu_s for plan in owners) / num_stored
-
-        def may_need_consent(count: float) -> bool:
-            is_large = count > min(max_lost, MAX_LOST) * num_stored
-            return is_large or count * gpu_s_per_sample > MAX_GPU_S
-
-        if not num_left or not (is_exact or may_need_consent(num_left / output.fraction)):
+        if not is_exact and not may_need_consent(_bound_leavers(con, output.glance, after)):
             return  # Most nights end here.
-        if output.fraction == 1:  # Otherwise, duplicates need the originals of other samples too.
-            after = replace(after, kept="FROM kept")
-        before = State(output.present_sql, "FROM stored")
+        con.register("stored", output.ids)
+        num_stored = round(len(output.ids) / output.fraction)
+        before = output.describe("FROM stored")
         has_new_rules = any(plan.has_new_rules(output) for plan, _ in plans)
         counts = compare(con, before, after, output.condition, has_new_rules=has_new_rules)
         kept = {fate: round(count.num_kept / output.fraction) for fate, count in counts.items()}
@@ -339,7 +332,7 @@ def count_samples(
         reason = _find_main_reason(con)
         is_certain = all(plan.missing.is_certain for plan, _ in plans)
         num_renamed = 0
-        if num_absent and is_certain and (is_exact or may_need_consent(num_lost)):
+        if num_absent and is_certain and (is_exact or may_need_consent(num_lost / num_stored)):
             unscored = [item for plan, _ in plans for item in plan.list_unscored()]
             num_renamed = min(num_absent, count_renamed(con, storage, output, after, unscored))
 
@@ -356,10 +349,21 @@ def count_samples(
         num_redone=num_renamed,
         num_lost=max(num_lost - num_renamed - num_made_up, 0),
         cause=f"they {' or '.join(cause for cause, count in causes.items() if count)}",
-        gpu_s=num_renamed * gpu_s_per_sample,
+        gpu_s=sum(plan.gpu_s for plan in owners if num_renamed) * num_renamed / num_stored,
         precision="up to" if not is_certain else "about" * (output.fraction < 1),
         max_lost=max_lost,
     )
+
+
+def _bound_leavers(con: duckdb.DuckDBPyConnection, output: Output, after: State) -> float:
+    """Return an upper bound for the fraction of an output's samples that are no longer kept."""
+    con.register("stored", output.ids)
+    kept = f"FROM ({after.kept}) WHERE {output.condition}"
+    query = f"SELECT count(*) FROM stored ANTI JOIN ({kept}) USING (sample_id)"
+    [(count,)] = con.execute(query).fetchall()
+    if output.fraction < 1:  # A random sample errs by five deviations once in millions of runs.
+        count += 5 * math.sqrt(count) + 25
+    return float(count / max(len(output.ids), 1))
 
 
 def _find_main_reason(con: duckdb.DuckDBPyConnection) -> str | None:

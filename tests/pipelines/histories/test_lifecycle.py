@@ -122,6 +122,9 @@ def test_a_change_causes_the_work_in_the_table(
     if change == "use another captioner":
         overrides = [*overrides, "--yes"]
     output = command("pack", recipe, *overrides, status=2 if packs == "outdated" else 0)
+    if packs == "outdated":  # The refused run has done the work, but shows none of it.
+        assert set(select(KEPT)) == kept
+        command("curate", recipe, *overrides)
     expected = NUM_IMAGES | {"the newly kept": len(set(select(KEPT)) - kept)}
     assert work["scores"] == expected.get(scores, NUM_SEEN)
     assert server.take_count() == expected.get(captions, NUM_KEPT)

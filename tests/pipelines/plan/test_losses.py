@@ -178,6 +178,7 @@ def test_a_large_dataset_is_estimated_from_some_ids(monkeypatch):
     recipe = save_recipe("notes", "jsonl", media="text")
     command("curate", recipe)
     monkeypatch.setattr(losses, "MAX_SAMPLES", 1000)
+    monkeypatch.setattr(losses, "GLANCE_SAMPLES", 500)
     Path("notes/0.jsonl").unlink()
     Path("notes/1.jsonl").unlink()
     printed = command("curate", recipe, status=2)

@@ -154,7 +154,9 @@ def test_the_mix_has_todays_topics_and_the_recipes_shares() -> None:
     assert "topic `maps`" in command("pack", write_recipe(BALANCE | {"target": target}))
     relabel("0", [f"0 food {number}" for number in range(6)], subject="people")
     relabel("0", ["0 food 6"], subject=None)
-    command("pack", "pool.yaml")
+    # No sample has arrived, so those that the new labels push out of their quotas are lost.
+    assert "mostly for `balance:maps`" in command("pack", "pool.yaml", status=2)
+    command("pack", "pool.yaml", "max_lost=0.3")
 
     shares = load_mix(Storage("workspace"), "packs/pool-64")
     topics = {share.name: share.texts for share in shares if share.kind == "topic"}
