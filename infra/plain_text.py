@@ -30,6 +30,11 @@ def escape_cell_sql(text: str) -> str:
     return f"if({is_formula}, '''' || {text}, {text})"
 
 
+def escape_cell(text: str) -> str:
+    """Put an apostrophe before a text that starts like a formula."""
+    return f"'{text}" if re.match(_FORMULA, text) else text
+
+
 def unescape_cell(cell: str) -> str:
-    """Undo `escape_cell_sql`, so that the result of a query can name samples."""
+    """Undo `escape_cell` or `escape_cell_sql`, so that the result of a query can name samples."""
     return cell[1:] if _ESCAPED_FORMULA.match(cell) else cell

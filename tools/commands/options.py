@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from typer import Argument, Option
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.messages import complete_commands, echo, lasting_overrides
 from nextscale.infra.plain_text import for_terminal
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ def run_confirmed[T](command: Callable[[bool], T], yes: bool) -> T:
             raise ConfigError(
                 f"{error.problem}. Add --yes to do so, or {error.other_fix}"
             ) from None
-        answer = input(f"{error.problem}. Continue? [y/N] ")
+        answer = input(f"{for_terminal(complete_commands(error.problem))}. Continue? [y/N] ")
         if answer.strip().lower() not in ("y", "yes"):
             raise ConfigError("stopped: nothing was lost") from None
         return command(True)
@@ -136,13 +137,11 @@ def exit_status(recipe: "Recipe", allow_empty: bool, *, needs_documents: bool = 
 
 def print_lines(lines: Iterable[object]) -> None:
     for line in lines:
-        print(for_terminal(line), flush=True)
+        echo(line)
 
 
 def print_next(command: str, *arguments: object, overrides: Sequence[str] | None = None) -> None:
     """Suggest the next command. It goes to stderr, because programs may parse stdout."""
-    for_one_command = ("max_lost=", "pack.mode=rebuild", "pack.outdated=remove")
-    settings = (item for item in overrides or () if not item.startswith(for_one_command))
-    words = [*command.split(), *map(str, arguments), *settings]
+    words = [*command.split(), *map(str, arguments), *lasting_overrides(overrides or ())]
     sys.stdout.flush()
-    print(f"Next: nextscale {shlex.join(words)}", file=sys.stderr)
+    echo(f"Next: nextscale {shlex.join(words)}", file=sys.stderr)

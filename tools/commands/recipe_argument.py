@@ -8,6 +8,7 @@ import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from difflib import get_close_matches
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,16 @@ from typing import Any
 import yaml
 from typer.core import TyperCommand
 
+from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.recipes.built_in import RECIPE_SUFFIXES, is_recipe, recipe_path, split_tag
+from nextscale.infra.messages import Subject, lasting_overrides
+from nextscale.pipelines.recipes.built_in import (
+    RECIPE_SUFFIXES,
+    built_in_recipes,
+    is_recipe,
+    recipe_path,
+    split_tag,
+)
 
 CHECKED_FILES = 200  # This many files of a folder are examined to guess its modality.
 _OVERRIDE = re.compile(r"[\w.-]*=")
@@ -98,6 +107,8 @@ def default_recipe(
     if split_tag(first)[0].endswith(RECIPE_SUFFIXES) or (
         has_all_arguments and not _OVERRIDE.match(first)
     ):
+        if not name.startswith("nextscale packs "):  # These commands also take a table's name.
+            _reject_other_name(first, name, words)
         return []
     if name.startswith("nextscale packs "):  # A workspace may have several tables of packs.
         return [only_recipe(name, words)]
@@ -108,6 +119,67 @@ def _is_misplaced(recipe: str, first: str) -> bool:
     """Return whether ``recipe`` is a file, and the first argument is not a recipe or workspace."""
     is_recipe_or_workspace = is_recipe(first) or os.path.isdir(first) or "://" in first
     return os.path.isfile(recipe) and not is_recipe_or_workspace
+
+
+def _reject_other_name(given: str, name: str, words: Sequence[str]) -> None:
+    """Raise ConfigError if ``given`` does not exist, but is the name of a recipe's data.
+
+    Pages and tables show the name of a dataset or a mixture, which is not that of its file.
+    """
+    stem, at, tag = given.partition("@")
+    if is_recipe(given) or os.path.exists(given) or "/" in stem:
+        return
+    files = {recipe: Path(recipe) for recipe in _local_recipes()} | built_in_recipes()
+    matches = [
+        recipe for recipe, path in files.items() if _read_key(path, "dataset", "name") == stem
+    ]
+    # Several recipes may write a dataset of this name. The user's own files come first.
+    own = [recipe for recipe in matches if recipe.endswith(RECIPE_SUFFIXES)]
+    matches = own or get_close_matches(stem, matches or list(files), n=1, cutoff=0.8) or matches
+    if matches:
+        fixed = [f"{matches[0]}{at}{tag}" if word == given else word for word in words]
+        raise ConfigError(f"{given} is not a recipe: did you mean `{name} {shlex.join(fixed)}`?")
+
+
+def _read_key(path: Path, *keys: str) -> object:
+    """Return the value of the first of some top-level keys of a recipe, or None."""
+    with suppress(ConfigError):
+        tree = config.read(path)
+        return next((tree[key] for key in keys if key in tree), None)
+    return None
+
+
+def find_subject(values: Mapping[str, Any]) -> Subject | None:
+    """Return the dataset or mixture that a command's parameters name, for proposed commands.
+
+    The result is None if these commands would find the same recipe and values by default.
+    """
+    name = str(values.get("recipe") or "")
+    if not is_recipe(name):
+        return None
+    recipe, tag = split_tag(name)
+    overrides = list(values.get("overrides") or ())
+    if values.get("workspace"):
+        overrides.append(_workspace_override(values["workspace"]))
+
+    path = recipe_path(recipe)
+    kind = _read_key(path, "kind") or "dataset"
+    if kind == "mixture":
+        return Subject(recipe, overrides, tag, _list_datasets(path))
+    is_default = not (tag or lasting_overrides(overrides)) and _local_recipes() == [recipe]
+    return Subject(recipe, overrides, tag) if kind == "dataset" and not is_default else None
+
+
+def _list_datasets(mixture: Path) -> dict[str, str]:
+    """Return the recipes of a mixture's components by dataset. The command reports any mistake."""
+    built_in = {path: name for name, path in built_in_recipes().items()}
+    components = _read_key(mixture, "components")
+    recipes = {}
+    for component in components if isinstance(components, list) else ():
+        if isinstance(component, dict) and isinstance(component.get("recipe"), str):
+            path = recipe_path(component["recipe"], mixture.parent)
+            recipes[str(_read_key(path, "dataset"))] = built_in.get(path, str(path))
+    return recipes
 
 
 def only_recipe(name: str, words: Sequence[str] = ()) -> str:

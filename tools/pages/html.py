@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.messages import propose
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.progress import format_duration
 from nextscale.tools.pages.templates import TEMPLATES
@@ -30,7 +31,7 @@ def render(
     """Render a Jinja2 template to HTML, with all values escaped.
 
     Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567),
-    ``percent`` (12.3%) and ``duration`` (see `format_duration`).
+    ``percent`` (12.3%), ``duration`` (see `format_duration`) and ``command`` (see `propose`).
 
     Args:
         folder: The folder with the template. It can extend the shared ones, such as page.html.
@@ -55,6 +56,7 @@ def render(
         "count": "{:,}".format,
         "percent": "{:.1%}".format,
         "duration": format_duration,
+        "command": propose,
     }
 
     policy = POLICY

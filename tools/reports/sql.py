@@ -7,18 +7,24 @@ import re
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, redirect_stdout
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import duckdb
 import pyarrow as pa
 
 from nextscale.infra.cards import markdown_row
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.plain_text import escape_cell_sql, for_terminal_sql, unescape_cell
+from nextscale.infra.plain_text import (
+    escape_cell,
+    escape_cell_sql,
+    for_terminal,
+    for_terminal_sql,
+    unescape_cell,
+)
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.sql.scope import Scope
@@ -112,7 +118,7 @@ def run_query(
         if format_ != "table":
             save_rows(result, output, format_)
         elif sys.stdout.isatty():
-            result.show(max_width=200)
+            _show_box(result, max_width=200)
         else:
             _show_all(result)
     except duckdb.Error as error:
@@ -138,25 +144,29 @@ def _read_table(path: str) -> pa.Table:
         else column
         for column in rows.columns
     ]
-    return pa.table(columns, rows.schema)
+    return pa.table(columns, [unescape_cell(name) for name in rows.column_names])
 
 
 def _show_all(rows: duckdb.DuckDBPyRelation) -> None:
     """Print all rows and columns. DuckDB draws at most 10,000 rows, so there may be many boxes."""
     reader = rows.to_arrow_reader(_BATCH_ROWS)
     file = getattr(sys.stdout, "buffer", io.BytesIO())  # A notebook's output has none.
+    limits = {"max_rows": _BOX_ROWS, "max_width": _BOX_WIDTH}
     box = reader.schema.empty_table()
     # Batches may be short, as each branch of a UNION ends one.
     for batch in takewhile(lambda _: not has_lost_reader(file), reader):
         if len(box) + len(batch) >= _BOX_ROWS:
-            _show_box(box)
+            _show_box(duckdb.from_arrow(box), **limits)
             box = reader.schema.empty_table()
         box = pa.concat_tables([box, pa.Table.from_batches([batch])])
-    _show_box(box)
+    _show_box(duckdb.from_arrow(box), **limits)
 
 
-def _show_box(rows: pa.Table) -> None:
-    duckdb.from_arrow(rows).show(max_rows=_BOX_ROWS, max_width=_BOX_WIDTH)
+def _show_box(rows: duckdb.DuckDBPyRelation, **limits: Any) -> None:
+    """Print rows as a table. DuckDB itself only spells out the control characters of ASCII."""
+    with redirect_stdout(io.StringIO()) as box:
+        rows.show(**limits)
+    sys.stdout.write(for_terminal(box.getvalue()))
 
 
 def save_rows(rows: duckdb.DuckDBPyRelation, output: str | None, format_: str) -> None:
@@ -173,19 +183,21 @@ def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> N
     if format_ == "json":
         lines = rows.query("r", "SELECT to_json(r)::VARCHAR AS line FROM r")
         assert lines is not None  # A SELECT always returns a relation.
-        rows = lines
+        # JSON only escapes the control characters of ASCII.
+        rows = lines.project(f"{for_terminal_sql('line')} AS line") if file.isatty() else lines
     elif format_ == "csv":
         # CSV cannot contain lists or structs, so columns are cast to text. Numbers are not,
         # because the writer quotes all text. In DuckDB, #1 is the first column.
         columns = []
         for position, (name, type_) in enumerate(zip(rows.columns, rows.types, strict=True), 1):
-            if type_.id in NUMBERS:
-                columns.append(f"#{position}")
-            else:
-                cell = escape_cell_sql(f"#{position}::VARCHAR")
+            cell = f"#{position}"
+            if type_.id not in NUMBERS:
+                cell = escape_cell_sql(f"{cell}::VARCHAR")
                 if file.isatty():
                     cell = for_terminal_sql(cell)
-                columns.append(f"{cell} AS {quote(name)}")
+            # PIVOT turns the values of samples into names.
+            heading = for_terminal(name) if file.isatty() else name
+            columns.append(f"{cell} AS {quote(escape_cell(heading))}")
         rows = rows.project(", ".join(columns))
     elif format_ == "markdown":
         rows = rows.project("COLUMNS(*)::VARCHAR")
