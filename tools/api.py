@@ -191,16 +191,18 @@ class Dataset:
         with _api_call():
             save_overrides(self.recipe, samples, keep=None)
 
-    def stats(self, *what_if: str, exact: bool = False) -> str:
+    def stats(self, *what_if: str, exact: bool = False, full: bool = False) -> str:
         """Return the funnel (the samples that each rule removes) and score distributions as text.
 
         Args:
             what_if: Rule changes, written as for `with_rules`. The result then shows how they would
                 change the funnel.
             exact: Whether to read all rows of a large dataset instead of a random subset.
+            full: Whether to return all rules, scores and topics, instead of what fits on a screen.
         """
         with _api_call():
-            return Text(_reword_for_python(dataset_stats(self.recipe, what_if, exact)))
+            text = dataset_stats(self.recipe, what_if, exact, full=full)
+        return Text(for_terminal(_reword_for_python(text)))
 
     def sql(self, query: str) -> "pd.DataFrame":
         """Return the rows of a DuckDB query over the dataset's views, such as ``results``."""

@@ -153,6 +153,7 @@ def decided(
 
     decision = Decision(dataset, parts, current or config, stage)
     stale = decision.own_fingerprint != record.metadata.get(OWN_FINGERPRINT, record.fingerprint)
+    stale = stale and storage.as_of is None  # No run changes an earlier version, such as a tag.
     cuts = record.metadata["cuts"]
     # "held" means that the run reused the cut-offs of an earlier run (`hold_cuts`).
     reused_cuts = cuts["quantiles"] if cuts["held"] else None

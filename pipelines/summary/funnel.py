@@ -40,7 +40,9 @@ IS_SCORED = f"status <> 'failed' AND coalesce(reason, '') NOT IN {BEFORE_RULES}"
 """The SQL condition that a row of the decisions has reached the rules."""
 RESAMPLED = "rejected balance"
 """The step of all samples with a reason ``balance:<topic>``."""
-OTHER_TOPICS = "rejected (other reasons LIKE 'balance:%')"
+OTHER_TOPICS = "rejected by resampling of other topics"
+LOSSES = ("failed ", "rejected ")
+"""Prefixes of funnel steps that remove samples."""
 MAX_TOPIC_STEPS = 10  # Resampling may drop samples of thousands of topics.
 MAX_WIDTH = 140  # The characters of a funnel with a column for each source.
 MAX_SOURCE_LOSSES = 2  # A source that has a line instead of a column names this many losses.
@@ -186,7 +188,10 @@ def name_resampled_topics(counted: Funnel, storage: Storage, dataset: str) -> Fu
     new_steps = dict.fromkeys(named.values(), 0)
     if len(by_reason) > len(named):
         new_steps[OTHER_TOPICS] = 0
-    by_source = {source: column | new_steps for source, column in counted.by_source.items()}
+    by_source = {
+        source: {step: count for step, count in column.items() if step != RESAMPLED} | new_steps
+        for source, column in counted.by_source.items()
+    }
     for reason, source, count in rows:
         step = named.get(reason, OTHER_TOPICS)
         new_steps[step] += count
@@ -313,9 +318,9 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
 
 
 def step_label(step: str) -> str:
-    """Return the name under which a step is shown. Its reason can be copied into a query."""
+    """Return the name under which a step is shown. It ends with the step's reason, if it has one."""
     if step == RESAMPLED:
-        return "rejected (reason LIKE 'balance:%')"
+        return "rejected by topic resampling"
     # The line's place below "selected" shows that a loss is a later one.
     return re.sub(r"^(failed|rejected) later ", r"\1 ", step)
 
@@ -348,26 +353,25 @@ def funnel_lines(
     wide = text_table((*heads, *by_source), wide_rows)
     if len(wide[0]) <= MAX_WIDTH:
         return wide
-    return [*text_table(heads, rows), "", *_source_lines(steps, by_source)]
+    head, *lines = summary_lines("source", by_source)
+    return [*text_table(heads, rows), "", f"{head} (`nextscale report` has all)", *lines]
 
 
 def _kept_percentage(counts: Mapping[str, int]) -> str:
     return f"{counts['kept'] / max(counts['seen'], 1):.1%}"
 
 
-def _source_lines(
-    steps: Sequence[tuple[str, int]], by_source: Mapping[str, Mapping[str, int]]
-) -> list[str]:
-    """Format a line for each source, with the reasons that cost it the most samples."""
-    losses = [step for step, _ in steps if step.startswith(("failed ", "rejected "))]
+def summary_lines(heading: str, funnels: Mapping[str, Mapping[str, int]]) -> list[str]:
+    """Format a line for each source or dataset, with the reasons that cost it the most samples."""
     rows = [
-        (source, f"{counts['seen']:,}", f"{counts['kept']:,}", _kept_percentage(counts))
-        for source, counts in by_source.items()
+        (name, f"{counts['seen']:,}", f"{counts['kept']:,}", _kept_percentage(counts))
+        for name, counts in funnels.items()
     ]
-    head, *table = text_table(("source", "seen", "kept", "of seen"), rows)
-    lines = [f"{head}  largest losses (`nextscale report` has all)"]
-    for line, counts in zip(table, by_source.values(), strict=True):
-        largest = Counter({step: counts[step] for step in losses}).most_common(MAX_SOURCE_LOSSES)
+    head, *table = text_table((heading, "seen", "kept", "of seen"), rows)
+    lines = [f"{head}  largest losses"]
+    for line, counts in zip(table, funnels.values(), strict=True):
+        losses = Counter({step: n for step, n in counts.items() if step.startswith(LOSSES)})
+        largest = losses.most_common(MAX_SOURCE_LOSSES)
         named = ", ".join(f"{count:,} {step_label(step)}" for step, count in largest if count)
         lines.append(" ".join([line, "", *named.split()]).rstrip())  # Topics may have line breaks.
     return lines

@@ -27,9 +27,10 @@ def class_counts(storage: Storage, record: TableRecord) -> list[ClassCount]:
     candidates: Counter[str] = Counter()
     kept: Counter[str] = Counter()
     for path in record.paths():
-        frames_per_clip = storage.read_table(path, [CLASS, KEPT])["candidates"]
-        frames = frames_per_clip.combine_chunks().flatten()
-        candidates += _count_classes(frames)
+        clips = storage.read_table(path, [CLASS, KEPT, "error"])
+        candidates += _count_classes(clips["candidates"].combine_chunks().flatten())
+        # A clip with an error, such as too few frames, keeps none of its frames.
+        frames = clips.filter(clips["error"].is_null())["candidates"].combine_chunks().flatten()
         kept += _count_classes(frames.filter(frames.field("kept")))
 
     order = sorted(candidates, key=lambda name: (-candidates[name], name))

@@ -9,6 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from nextscale.infra.messages import complete_for_dataset
 from nextscale.infra.plain_text import one_line
 from nextscale.infra.schema import PACK_LIMITS
 from nextscale.infra.sql import catalog, databases
@@ -131,7 +132,7 @@ def loss_lines(recipe: Recipe) -> list[str]:
     the most frequent reason does.
     """
     with open_subset(recipe.storage, recipe.dataset) as subset:
-        return _loss_lines(recipe, subset)
+        return complete_for_dataset(recipe.dataset, _loss_lines(recipe, subset))
 
 
 def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:

@@ -70,8 +70,7 @@ def test_all_outputs_show_the_texts_as_texts():
         check_terminal(command("explain", recipe, sample_id))
     check_terminal(command("explain", recipe, "\x1b[2J absent", status=2))
     query = "SELECT key, metadata ->> 'license' AS \"<blink>\", '-1.5' AS number FROM results"
-    # DuckDB spells out control characters, and leaves the direction of a cell to the terminal.
-    check_terminal(command("sql", recipe, query).replace("\u202e", ""))
+    check_terminal(command("sql", recipe, query))
 
     command("report", recipe, "-o", "report.html")
     check_page(Path("report.html").read_text())
@@ -101,6 +100,30 @@ def test_csv_in_a_terminal_has_no_control_characters():
     write_rows(duckdb.sql("SELECT unnest(?) AS text", params=[TEXTS]), terminal, "csv")
     assert '"\ufffd[2J\ufffd]0;title\ufffd"' in terminal.getvalue().decode()
     assert "gnp.\ufffdexe" in terminal.getvalue().decode()
+
+
+def test_names_of_columns_have_no_control_characters_in_a_terminal():
+    terminal = io.BytesIO()
+    terminal.isatty = lambda: True
+    for format_ in ("csv", "json", "markdown"):
+        write_rows(duckdb.sql('SELECT 1 AS "\x1b[2J\u202e"'), terminal, format_)
+    check_terminal(terminal.getvalue().decode())
+
+
+def test_topics_are_text_in_stats_and_in_the_header_of_a_csv():
+    recipe = write_source(TEXTS, decide={"balance": {"by": "metadata ->> 'license'"}})
+    check_terminal(command("curate", recipe))
+    for options in ((), ("--full",), ("--what-if", "width > 1")):
+        check_terminal(command("stats", recipe, *options))
+
+    command("sql", recipe, "PIVOT (SELECT source, topic FROM results) ON topic", "-o", "pivot.csv")
+    with open("pivot.csv", newline="") as file:
+        header = next(csv.reader(file))
+    assert {"'=1+1", "'-flag", "''@quoted"} < set(header)
+    assert not [name for name in header if name.startswith(("=", "-"))]
+    query = """SELECT "=1+1" + "'@quoted" AS total FROM saved"""
+    command("sql", recipe, query, "--table", "saved=pivot.csv", "-o", "total.csv")
+    assert Path("total.csv").read_text().split()[-1] == "2"
 
 
 def test_a_pipe_gets_one_table_with_all_rows():

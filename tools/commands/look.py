@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.global_settings import without_garbage_collection
+from nextscale.infra.messages import echo
 from nextscale.infra.standard_streams import has_lost_reader
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.tools.commands.options import (
@@ -35,6 +36,7 @@ Exact = Annotated[
         "Read all rows of a large dataset, instead of estimating from a random subset.", "--exact"
     ),
 ]
+Full = Annotated[bool, option("Show everything, instead of what fits on a screen.", "--full")]
 
 
 def stats(
@@ -50,6 +52,7 @@ def stats(
         ),
     ] = None,
     exact: Exact = False,
+    full: Full = False,
     since: Annotated[
         str | None,
         option("Show the samples, tokens and settings that differ from a tag.", metavar="TAG"),
@@ -57,7 +60,7 @@ def stats(
 ) -> None:
     """Show what each rule rejects, and the distributions of scores.
 
-    For a mixture, show the tokens of each component in its packs, and then each of its datasets.
+    For a mixture, show the tokens of each component in its packs, and what its datasets keep.
     """
     kind = check_kind(recipe, "dataset", "mixture")
     if since:
@@ -74,11 +77,11 @@ def stats(
                 f"--what-if changes the rules of one dataset, but {recipe} is a mixture: name the "
                 "recipe of one of its components"
             )
-        print_lines(mixture_stats_lines(*load_mixture(recipe, overrides), exact))
+        print_lines(mixture_stats_lines(*load_mixture(recipe, overrides), exact, full=full))
     else:
         from nextscale.tools.reports.stats import dataset_stats
 
-        print(dataset_stats(load(recipe, overrides), what_if or (), exact))
+        echo(dataset_stats(load(recipe, overrides), what_if or (), exact, full=full))
     print_next("report", recipe, overrides=overrides)
 
 
@@ -178,9 +181,9 @@ def _report_mixture(name: str, overrides: Sequence[str], output: str | None) -> 
 
 
 def _print_page(path: str) -> None:
-    print(path)
+    echo(path)
     if "://" in path:
-        print("To open it, download it, or write a local file with -o", file=sys.stderr)
+        echo("To open it, download it, or write a local file with -o", file=sys.stderr)
 
 
 def explore(
@@ -301,7 +304,7 @@ def sql(
     scope = None if workspace else find_scope(recipe)
     run_query(storage, query, output, format, as_of, table or (), scope)
     if output:
-        print(f"The rows are in {output}", file=sys.stderr)
+        echo(f"The rows are in {output}", file=sys.stderr)
 
 
 def explain(
@@ -310,12 +313,13 @@ def explain(
         str, argument("The sample to show: its sample_id, a prefix of the id, or its file name.")
     ],
     workspace: Workspace = None,
+    full: Full = False,
 ) -> None:
     """Show one sample in all tables that it passes through."""
     from nextscale.pipelines.recipes.locate import open_workspace
     from nextscale.tools.reports.explain import explain
 
-    print_lines(list(explain(open_workspace(recipe, workspace), sample)))
+    print_lines(list(explain(open_workspace(recipe, workspace), sample, full=full)))
 
 
 def status(
@@ -346,7 +350,7 @@ def status(
     storage.require_current()
     for snapshot in views.snapshots(storage, survey, watch):
         if watch:
-            print(CLEAR_SCREEN if sys.stdout.isatty() else "")
+            sys.stdout.write(f"{CLEAR_SCREEN}\n" if sys.stdout.isatty() else "\n")
         print_lines(snapshot.lines)
         if watch and has_lost_reader(sys.stdout.buffer):
             return

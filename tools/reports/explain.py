@@ -1,5 +1,6 @@
 """``nextscale explain SAMPLE``: one sample in all tables that it passes through."""
 
+import shlex
 from collections.abc import Iterator
 from typing import Any, cast
 
@@ -16,19 +17,22 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.tables.traces import list_runs
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.decide import Stage
+from nextscale.tools.reports.explain_layout import TableRow, describe_values, shorten_history
 
-MAX_CHARACTERS = 200  # Longer values are truncated.
 MAX_STEPS = 10  # Number of steps that are listed for each training run.
 MAX_MATCHES = 5  # Number of samples that the error for an ambiguous name lists.
 
 
-def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
+def explain(
+    storage: Storage, sample: str, dataset: str = "", *, full: bool = False
+) -> Iterator[str]:
     """Yield lines with a sample's result, its rows in all tables, its packs and training steps.
 
     Args:
         storage: The workspace.
         sample: A sample id or its prefix, or a key or its suffix, such as a file name.
         dataset: The dataset whose scores are shown if several datasets share a score table.
+        full: Whether to show each column on its own line, instead of what fits on a screen.
 
     Raises:
         ConfigError: Unless exactly one sample matches.
@@ -36,48 +40,63 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
     records = catalog.records(storage, dataset=dataset)
     with catalog.connect(storage, query="results") as con:
         sample_id, key = _find_sample(con, storage, records, sample)
-        yield f"{sample_id}  {one_line(key)}"
+        heading = [f"{sample_id}  {one_line(key)}", *_describe_outcomes(con, sample_id)]
+        rows = list(_read_rows(con, storage, records, sample_id))
+    runs = list(_describe_training(storage, sample_id)) if list_runs(storage) else []
 
-        if ("results",) in con.execute("SHOW TABLES").fetchall():
-            outcomes = con.execute(
-                "SELECT dataset, status, reason, not_packed, location FROM results "
-                "WHERE sample_id = ?",
-                [sample_id],
-            ).fetchall()
-            for name, status, reason, not_packed, location in outcomes:
-                outcome = f"{status} ({reason})" if reason else status
-                if not_packed:
-                    outcome += f", but not packed ({not_packed})"
-                yield f"  {name}: {outcome}  {one_line(location or '')}"
+    if not full:
+        yield from shorten_history(heading, rows, runs)
+        return
+    yield from heading
+    for table, row in rows:
+        yield f"\n{table}"
+        for name, text in describe_values(row):
+            yield f"  {name:<24} {text}"
+    for title, *steps in runs:
+        yield f"\n{title}"
+        yield from steps
 
-        # Packs are searched by document, so the document ids are collected from earlier tables.
-        documents: set[str] = set()
-        for record in records:
-            if Tables.PACKS.includes(record.table):
-                rows = _find_in_packs(con, storage, record, documents)
-            else:
-                rows = _read_sample_rows(con, storage, record, sample_id)
-            documents.update(row["doc_id"] for row in rows if "doc_id" in row)
 
-            for row in rows:
-                if row.get("status") == "kept":  # A later phase may still reject the sample.
-                    row["status"] = "selected"
-                if row.get("topic") and row.get("reason") == f"balance:{row['topic']}":
-                    row["reason"] += describe_cap(record, row["topic"])
-                if row.get("failed_rules"):
-                    row["failed_rules"] = _describe_failed_rules(
-                        storage, record, row["failed_rules"]
-                    )
-                if row.get("representative") is False:
-                    # A group of duplicates is named by its representative's id. Add its key.
-                    for _, representative_key in _match_samples(
-                        con, storage, records, row["group"]
-                    ):
-                        row["group"] += f" {representative_key}"
-                yield f"\n{record.table}"
-                yield from _describe_row(row)
-    if list_runs(storage):
-        yield from _describe_training(storage, sample_id)
+def _describe_outcomes(con: duckdb.DuckDBPyConnection, sample_id: str) -> Iterator[str]:
+    """Yield a line with the sample's result in each dataset."""
+    if ("results",) not in con.execute("SHOW TABLES").fetchall():
+        return
+    outcomes = con.execute(
+        "SELECT dataset, status, reason, not_packed, location FROM results WHERE sample_id = ?",
+        [sample_id],
+    ).fetchall()
+    for name, status, reason, not_packed, location in outcomes:
+        outcome = f"{status} ({one_line(reason)})" if reason else status
+        if not_packed:
+            outcome += f", but not packed ({not_packed})"
+        yield f"  {name}: {outcome}  {one_line(location or '')}"
+
+
+def _read_rows(
+    con: duckdb.DuckDBPyConnection, storage: Storage, records: list[TableRecord], sample_id: str
+) -> Iterator[TableRow]:
+    """Yield the sample's rows in the order of the data flow, with remarks on their decisions."""
+    # Packs are searched by document, so the document ids are collected from earlier tables.
+    documents: set[str] = set()
+    for record in records:
+        if Tables.PACKS.includes(record.table):
+            rows = _find_in_packs(con, storage, record, documents)
+        else:
+            rows = _read_sample_rows(con, storage, record, sample_id)
+        documents.update(row["doc_id"] for row in rows if "doc_id" in row)
+
+        for row in rows:
+            if row.get("status") == "kept":  # A later phase may still reject the sample.
+                row["status"] = "selected"
+            if row.get("topic") and row.get("reason") == f"balance:{row['topic']}":
+                row["reason"] += describe_cap(record, row["topic"])
+            if row.get("failed_rules"):
+                row["failed_rules"] = _describe_failed_rules(storage, record, row["failed_rules"])
+            if row.get("representative") is False:
+                # A group of duplicates is named by its representative's id. Add its key.
+                for _, representative_key in _match_samples(con, storage, records, row["group"]):
+                    row["group"] += f" {representative_key}"
+            yield record.table, row
 
 
 def describe_cap(decisions: TableRecord, topic: str) -> str:
@@ -89,8 +108,8 @@ def describe_cap(decisions: TableRecord, topic: str) -> str:
     return f" (resampling has a cap of {num_uses:,} for the {num_rows:,} samples of this topic)"
 
 
-def _describe_training(storage: Storage, sample_id: str) -> Iterator[str]:
-    """Yield lines with the first steps in which each run has trained on a sample."""
+def _describe_training(storage: Storage, sample_id: str) -> Iterator[list[str]]:
+    """Yield a title and lines for each run, with the first steps that have trained on a sample."""
     query = (
         "SELECT training_run, count(*), max(step), "
         f"min((step, epoch, pinned_pack, loss, without_text), {MAX_STEPS}) FROM training_samples "
@@ -100,31 +119,14 @@ def _describe_training(storage: Storage, sample_id: str) -> Iterator[str]:
         runs = con.execute(query, [sample_id]).fetchall()
 
     for run, num_uses, last_step, uses in runs:
-        yield f"\ntraining run {run}"
+        lines = [f"training run {run}"]
         for step, epoch, pack, loss, without_text in uses:
             outcome = "no targets" if loss is None else f"loss {loss:.4g}"
             note = ", without its prompt" if without_text else ""
-            yield f"  step {step:<19} epoch {epoch}, pack {pack}, {outcome}{note}"
+            lines.append(f"  step {step:<19} epoch {epoch}, pack {pack}, {outcome}{note}")
         if num_uses > len(uses):
-            yield f"  and {num_uses - len(uses):,} more times, up to step {last_step}"
-
-
-def _describe_row(row: dict[str, Any]) -> Iterator[str]:
-    """Yield a line for each non-null column except the sample id, and for each caption variant."""
-    for name, value in row.items():
-        if name == "variants":
-            for variant in value or ():
-                yield _describe_variant(variant)
-        elif value is not None and name != "sample_id":
-            yield f"  {name:<24} {_shorten(value)}"
-
-
-def _describe_variant(variant: dict[str, Any]) -> str:
-    """Format one of a sample's alternative captions, with its style, weight and problems."""
-    problems = [variant["error"]["type"]] if variant["error"] else variant["checks"]
-    weight = f"weight {variant['weight']:.3g}" if variant.get("weight") else None
-    facts = ", ".join(fact for fact in (variant["style"], weight, *problems) if fact)
-    return f"  {'variant':<24} ({facts}) {_shorten(variant['text'] or '')}"
+            lines.append(f"  and {num_uses - len(uses):,} more times, up to step {last_step}")
+        yield lines
 
 
 def _find_sample(
@@ -135,7 +137,7 @@ def _find_sample(
     if not matches:
         raise ConfigError(
             f"no sample has the id or key `{sample}`: look it up with "
-            f'`nextscale sql "SELECT sample_id, key FROM samples" -w {storage.root}`'
+            f'`nextscale sql "SELECT sample_id, key FROM samples" -w {shlex.quote(storage.root)}`'
         )
     if len(matches) > 1:
         listed = ", ".join(f"{id_} ({one_line(key)})" for id_, key in matches[:MAX_MATCHES])
@@ -224,11 +226,3 @@ def _fetch_dicts(
     result = con.execute(sql, values)
     names = [column[0] for column in result.description or ()]
     return [dict(zip(names, row, strict=True)) for row in result.fetchall()]
-
-
-def _shorten(value: Any) -> str:
-    """Format a value on one line, truncated to `MAX_CHARACTERS`."""
-    text = f"{value:.7g}" if isinstance(value, float) else one_line(value)
-    if len(text) <= MAX_CHARACTERS:
-        return text
-    return f"{text[:MAX_CHARACTERS]}... ({len(text):,} characters)"

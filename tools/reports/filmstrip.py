@@ -48,6 +48,7 @@ class Strip(NamedTuple):
     credit: str
     num_candidates: int
     num_kept: int
+    is_used: bool  # Whether the kept frames are used. They may be too few for a document.
     cells: Cells
     # The times of two consecutive kept frames, and the text that describes the change.
     transitions: list[tuple[str, str, str]]
@@ -64,7 +65,7 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
     """
     storage = recipe.storage
     dataset = recipe.dataset
-    record = _choose_frames(recipe)
+    record = choose_frames(recipe)
     if record is None:
         raise ConfigError(
             f"{storage.path('frames')} does not contain frames of {dataset}: run `nextscale curate`"
@@ -103,7 +104,7 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
 
 def find_strip(con: duckdb.DuckDBPyConnection, recipe: Recipe, sample_id: str) -> Strip | None:
     """Return the filmstrip of one clip, or None if its frames have not been selected."""
-    record = _choose_frames(recipe)
+    record = choose_frames(recipe)
     if record is None:
         return None
     paths = [without_media(path) for path in record.paths()]
@@ -116,7 +117,7 @@ def find_strip(con: duckdb.DuckDBPyConnection, recipe: Recipe, sample_id: str) -
     return strip
 
 
-def _choose_frames(recipe: Recipe) -> TableRecord | None:
+def choose_frames(recipe: Recipe) -> TableRecord | None:
     """Return the table of frames at the recipe's level, or else at the highest level."""
     tables = frames_of(recipe.storage, recipe.dataset)
     at_level = [record for record in tables if record.table.endswith(f"-{recipe.level}")]
@@ -140,13 +141,14 @@ def _make_strips(
         for sample_id, clip in clips.items():
             sample = samples.get(sample_id, {"key": sample_id})
             candidates: list[dict[str, Any]] = []
+            error = None
             status, reason = outcomes.get(sample_id, ("", ""))
             if clip is not None:
                 [row] = recipe.storage.read_rows(record.path(clip.part), [clip.row]).to_pylist()
                 candidates = row["candidates"] or []
                 error = row["error"]
                 if error is not None and error["type"] in PACK_LIMITS:
-                    reason = reason or f"without a document: {error['message']}"
+                    reason = f"{reason or 'without a document'}, {error['message']}"
                 elif error is not None:
                     status = "rejected" if error["type"] in REJECTIONS else "failed"
                     reason = f"{error['stage']}:{error['type']}, {error['message']}"
@@ -164,6 +166,7 @@ def _make_strips(
                 credit=sample.get("credit") or "",
                 num_candidates=len(candidates),
                 num_kept=len(kept_times),
+                is_used=error is None,
                 cells=make_cells(process, sample, candidates, flow_side),
                 transitions=[(start, stop, text) for (start, stop), text in spans],
                 image=None if candidates else _middle_frame_uri(process, sample),
@@ -223,8 +226,9 @@ def _read_outcomes(
 ) -> dict[str, tuple[str, str]]:
     """Return the final (status, reason) of the given clips by id."""
     rows = con.execute(
-        "SELECT sample_id, status, concat_ws(', ', reason, failed_message) FROM results "
-        "WHERE dataset = ? AND sample_id IN (SELECT unnest(?::VARCHAR[]))",
+        "SELECT sample_id, status, "
+        "concat_ws(', ', reason, failed_message, 'not packed: ' || not_packed) "
+        "FROM results WHERE dataset = ? AND sample_id IN (SELECT unnest(?::VARCHAR[]))",
         [dataset, list(ids)],
     ).fetchall()
     return {sample_id: (status, reason) for sample_id, status, reason in rows}

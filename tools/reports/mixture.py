@@ -9,13 +9,18 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.wording import count_of
+from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.mixtures.components import MixResult
 from nextscale.pipelines.mixtures.recipe import Mixture, load_dataset_recipe
 from nextscale.pipelines.mixtures.removals import format_removals
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.summary.funnel import STALE, funnel, summary_lines
 from nextscale.pipelines.summary.mix import mix_warnings
+from nextscale.tools.reports.screen import MAX_LINES, Block, fit_blocks
 from nextscale.tools.reports.stats import stats_lines
+
+_FOOTER = "--full adds the funnel, the scores and the topics of each dataset."
 
 
 def result_lines(result: MixResult) -> Iterator[str]:
@@ -34,10 +39,13 @@ def result_lines(result: MixResult) -> Iterator[str]:
         yield "no validation packs: set or raise `hold_out` in the recipes of the datasets"
 
 
-def mixture_stats_lines(mixture: Mixture, folder: Path, exact: bool = False) -> Iterator[str]:
-    """Yield the token fractions of a mixture's packs, and then the `stats_lines` of each dataset.
+def mixture_stats_lines(
+    mixture: Mixture, folder: Path, exact: bool = False, *, full: bool = False
+) -> Iterator[str]:
+    """Yield the token fractions of a mixture's packs, and then a line for each dataset.
 
-    ``folder`` contains the mixture's file. Raises ConfigError if none of its tables exist.
+    ``folder`` contains the mixture's file. With ``full``, each dataset gets its `stats_lines`.
+    Raises ConfigError if none of the mixture's tables exist.
     """
     storage = mixture.storage
     recipes = _load_datasets(mixture, folder)
@@ -48,26 +56,43 @@ def mixture_stats_lines(mixture: Mixture, folder: Path, exact: bool = False) -> 
             f"{storage.path()} has no tables of the mixture {mixture.name}: run `nextscale pack`"
         )
 
-    yield f"mixture {mixture.name} in {storage.path()}"
-    yield ""
+    blocks = [Block([f"mixture {mixture.name} in {storage.path()}", ""])]
+    notes = []
     if packs is None:
-        yield "note: the mixture has no packs yet: run `nextscale pack`"
+        notes.append("note: the mixture has no packs yet: run `nextscale pack`")
     else:
-        yield from _format_fractions(packs.metadata["components"])
+        blocks.append(Block(list(_format_fractions(packs.metadata["components"])), min_lines=10))
         validation = load_record(storage, Tables.PACKS.of(mixture.validation_name))
         for record in filter(None, (packs, validation)):
-            yield f"{count_of(record.num_rows, 'packs')} in {record.table}"
-        yield from mix_warnings(storage, packs.table)
+            notes.append(f"{count_of(record.num_rows, 'packs')} in {record.table}")
+        notes += mix_warnings(storage, packs.table)
     for component in mixture.components:
         if component.tokens:
-            yield f"note: component {component.name} has no `recipe`, so its dataset is not shown"
-
+            notes.append(
+                f"note: component {component.name} has no `recipe`, so its dataset is not shown"
+            )
     for dataset, recipe in recipes.items():
-        yield ""
-        if dataset in curated:
-            yield from stats_lines(recipe, exact=exact)
-        else:
-            yield f"note: dataset {dataset} is not curated yet: run `nextscale pack`"
+        if dataset not in curated:
+            notes.append(f"note: dataset {dataset} is not curated yet: run `nextscale pack`")
+        elif snapshot.decided(storage, dataset, recipe.sources, current=recipe.decide).stale:
+            notes.append(f"note: the decisions of {dataset} are outdated: run `nextscale pack`")
+    blocks.append(Block(notes, min_lines=5))
+
+    if full:
+        for name in curated:
+            lines = stats_lines(recipes[name], exact, full=True)
+            # The notes above propose the mixture's command instead of the dataset's.
+            blocks.append(Block(["", *(line for line in lines if line != STALE)]))
+    elif curated:
+        table = _dataset_table([recipes[name] for name in curated])
+        blocks.append(Block(["", *table], min_lines=10, last_lines=["", _FOOTER]))
+    yield from fit_blocks(blocks, None if full else MAX_LINES)
+
+
+def _dataset_table(recipes: Sequence[Recipe]) -> list[str]:
+    """Format a line for each dataset, with the reasons that cost it the most samples."""
+    counts = {recipe.dataset: dict(funnel(recipe.storage, recipe.dataset)) for recipe in recipes}
+    return summary_lines("dataset", counts)
 
 
 def _load_datasets(mixture: Mixture, folder: Path) -> dict[str, Recipe]:

@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 import duckdb
 
+from nextscale.infra.messages import complete_commands
 from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, OVERRIDE
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan
@@ -48,7 +49,7 @@ from nextscale.tools.pages.templates import TEMPLATES
 from nextscale.tools.reports import coverage, sections
 from nextscale.tools.reports.aligned_edits import alignment_section
 from nextscale.tools.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
-from nextscale.tools.reports.filmstrip import write_filmstrip
+from nextscale.tools.reports.filmstrip import choose_frames, write_filmstrip
 from nextscale.tools.reports.interleaved import show_documents
 from nextscale.tools.reports.job_graph import stored_nodes
 from nextscale.tools.reports.outdated_packs import describe_outdated
@@ -129,7 +130,7 @@ def write_report(
 
     folder, name = os.path.split(path)
     filmstrip = f"{os.path.splitext(name)[0]}-filmstrip.html"
-    has_frames = bool(frames_of(storage, recipe.dataset))
+    frames = choose_frames(recipe)
 
     with ExitStack() as stack:
         subset = stack.enter_context(open_subset(storage, recipe.dataset, exact=exact))
@@ -143,9 +144,10 @@ def write_report(
         storage, recipe.dataset, partial(_show_any, recipe), exact=exact
     )
     values["reconstructions"] = _reconstruct(recipe) if decodes else []
-    link = quote(filmstrip) if has_frames else None
+    link = quote(filmstrip) if frames else None
+    values["filmstrip_step"] = frames and frames.table.replace("/", " ", 1)
     page = html.render(TEMPLATES, "report.html", filmstrip=link, **values)
-    if has_frames:
+    if frames:
         write_filmstrip(recipe, os.path.join(folder, filmstrip))
     return html.write_page(path, page)
 
@@ -219,7 +221,7 @@ def _sections(
         "dataset": dataset,
         "heading": recipe.modality.heading,
         "workspace": storage.path(),
-        "stale": funnel.STALE if decided.stale else None,
+        "stale": complete_commands(funnel.STALE) if decided.stale else None,
         "steps": dict(steps),
         "bars": funnel_bars(steps),
         "by_source": counted.by_source,

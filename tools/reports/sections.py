@@ -8,7 +8,8 @@ import duckdb
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import TASKS
-from nextscale.infra.sql.queries import scan
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.snapshot import Arrivals
@@ -137,6 +138,34 @@ class MixSection(NamedTuple):
     shares: list[Share]
     tasks: list[str]  # The tasks that occur in `by_topic`.
     by_topic: dict[str, dict[str, Share]]  # The share of each task, by topic and task.
+
+
+class Usage(NamedTuple):
+    """How much of a mixture's component is in the packs. Estimated counts start with "~"."""
+
+    name: str
+    documents: str
+    unused: str
+    num_tokens: int
+
+
+def component_usages(storage: Storage, packs: TableRecord) -> list[Usage]:
+    """Count the documents of each component, and those that the packs do not use."""
+    with databases.borrow(storage) as con:
+        rows = con.execute(
+            f"SELECT component, count(*) FROM {scan_files(storage, packs.metadata['plan'])} "
+            "WHERE epoch = 0 AND piece = 0 GROUP BY component"
+        ).fetchall()
+    num_used = dict(rows)
+    usages = []
+    for index, component in enumerate(packs.metadata["components"]):
+        num_unused = component["left_out_documents"]
+        num_documents = num_used.get(index, 0) + num_unused
+        # If only a prefix of the documents has been built, the others are estimated.
+        sign = "" if component.get("prefix") in (None, 1) else "~"
+        counts = (f"{sign}{num_documents:,}", f"{sign}{num_unused:,}")
+        usages.append(Usage(component["name"], *counts, component["num_tokens"]))
+    return usages
 
 
 def mix_sections(storage: Storage, packs: Iterable[TableRecord]) -> list[MixSection]:

@@ -81,7 +81,8 @@ def test_stats_shows_the_packs_and_each_dataset():
     [num_packs] = select("SELECT count(*) FROM packs")
     assert f"\n{num_packs} packs in packs/both\n" in printed
     for recipe in ("book.yaml", "page.yaml"):
-        assert command("stats", recipe).partition("Next:")[0] in printed
+        own = command("stats", recipe, "--full").partition("Next:")[0]
+        assert own in command("stats", "both.yaml", "--full")
 
     assert "has no packs yet" in command("stats", "both.yaml", "name=other")
     assert "both.yaml is a mixture" in command("stats", "both.yaml", "--what-if", "a:", status=2)

@@ -102,7 +102,7 @@ def test_the_funnel_counts_kept_frames_and_clips_without_frames(
     steps = dict(funnel(curated.storage, "mixed"))
     # One clip has failed. Each other clip keeps three frames: two objects and a cut.
     assert steps["frames mixed-256"] == 3 * (record.num_rows - 1)
-    text = "\n".join(stats_lines(curated))
+    text = "\n".join(stats_lines(curated, full=True))
     # The statistics count two object frames per clip, of which 100% are kept.
     assert re.search(rf"object +{2 * (record.num_rows - 1)} +.* 100.0%", text)
     assert re.search(r"frames mixed-256 +\d+\n", text + "\n")  # Frames have no percentage.
@@ -198,7 +198,7 @@ def test_the_printed_statistics_show_scores_columns_and_topics(
     custom = ScoreGroup(name="mine", operators=(CountFaces(),))
     recipe = replace(curated, scores=(*curated.scores, custom))
     curate_here(recipe)
-    lines = [" ".join(line.split()) for line in stats_lines(recipe)]
+    lines = [" ".join(line.split()) for line in stats_lines(recipe, full=True)]
     assert STALE not in lines
     assert "score min ~5% ~25% ~50% ~75% ~95% max missing" in lines
     # The minimum, five quantiles and the maximum are all 1. NaN counts as missing.

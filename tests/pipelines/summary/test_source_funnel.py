@@ -50,7 +50,7 @@ def test_stats_and_the_report_show_why_a_source_is_cut(tmp_path, monkeypatch):
     monkeypatch.setattr(funnel, "MAX_TOPIC_STEPS", 1)
     monkeypatch.setattr(funnel, "MAX_WIDTH", 40)
     assert (
-        "blogs 4 2 50.0% 1 rejected short, 1 rejected (other reasons LIKE 'balance:%')\n"
+        "blogs 4 2 50.0% 1 rejected short, 1 rejected by resampling of other topics\n"
         "news 6 3 50.0% 3 rejected balance:<b>\n"
     ) in stats()
 
@@ -59,5 +59,5 @@ def test_stats_and_the_report_show_why_a_source_is_cut(tmp_path, monkeypatch):
     [table] = re.findall(r'(?s)<table id="sources">.*?</table>', page)
     assert " ".join(unescape(re.sub("<.*?>", " ", table)).split()).startswith(
         "by source blogs news seen 4 6 rejected short 25.0% 1 0 "
-        "rejected (reason LIKE 'balance:%') 25.0% 1 50.0% 3 selected 50.0% 2 50.0% 3"
+        "rejected by topic resampling 25.0% 1 50.0% 3 selected 50.0% 2 50.0% 3"
     )

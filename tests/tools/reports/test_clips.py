@@ -30,7 +30,7 @@ def write_frames(
 ) -> TableRecord:
     """Write a table of frames. A clip is the classes of its candidates or an error.
 
-    Candidates of the class cut are kept.
+    Candidates of the class cut are kept. A clip with an error has one such candidate.
     """
     written = []
     for number, clips in enumerate(parts):
@@ -39,7 +39,7 @@ def write_frames(
             error = clip if isinstance(clip, dict) else None
             candidates = [
                 {"class": class_, "kept": class_ == "cut", "image": b"x" * 1000}
-                for class_ in ([] if isinstance(clip, dict) else clip)
+                for class_ in (["cut"] if isinstance(clip, dict) else clip)
             ]
             sample_id = digest(str(number), str(row))
             rows.append({"sample_id": sample_id, "candidates": candidates, "error": error})
@@ -113,9 +113,10 @@ def test_classes_of_all_candidates_are_counted(tmp_path: Path) -> None:
     # A clip is the list of its candidates' classes, and `FEW` is a clip that has failed.
     first_part: list[Any] = [["cut", "static", "cut"], [], FEW]
     record = write_frames(storage, [first_part, [[None, "cut"], ["static"]]])
-    # Each count has the class, its candidates, and its kept candidates. Only cuts are kept.
+    # Each count has the class, its candidates, and its kept candidates. Only cuts are kept,
+    # except that of the failed clip, which the funnel does not count either.
     assert class_counts(storage, record) == [
-        ClassCount("cut", 3, 3),
+        ClassCount("cut", 4, 3),
         ClassCount("static", 2, 0),
         ClassCount("", 1, 0),
     ]

@@ -31,7 +31,7 @@ def test_explain_lists_the_tables_in_the_order_of_the_data_flow(
             "SELECT key, sample_id, pack FROM results JOIN pack_plan USING (doc_id) "
             "ORDER BY key LIMIT 1"
         ).fetchall()
-    lines = list(explain(storage, key))
+    lines = list(explain(storage, key, full=True))
     assert lines[0] == f"{id_}  {key}"
     # The columns of a table are indented further than its name.
     tables = [line.strip() for line in lines[1:] if not line.startswith("  ")]
@@ -51,7 +51,8 @@ def test_explain_lists_the_tables_in_the_order_of_the_data_flow(
     assert f"pack {pack}" in values
 
     # The id and a prefix of it find the same sample as the key.
-    assert list(explain(storage, id_)) == list(explain(storage, id_[:16])) == lines
+    for name in (id_, id_[:16]):
+        assert list(explain(storage, name, full=True)) == lines
 
 
 def test_explain_shows_failures_and_truncates_long_values(curated: Recipe) -> None:
@@ -81,7 +82,7 @@ def test_explain_shows_the_failed_rules_and_the_original_of_a_copy(
     texts = ["\n".join(explain(curated.storage, f"/data/photos/{name}")) for name in names]
     [copy_index] = [n for n, text in enumerate(texts) if "copy (NOT exact_duplicate)" in text]
     # The copy's line `group` has the id (32 hexadecimal digits) and the key of the other file.
-    assert re.search(rf"group +[0-9a-f]{{32}} {names[1 - copy_index]}\n", texts[copy_index])
+    assert re.search(rf"group=[0-9a-f]{{32}} {names[1 - copy_index]}\s", texts[copy_index])
     assert "big (top 0.1 by width)" in "\n".join(explain(curated.storage, "tiny.png"))
 
 

@@ -218,7 +218,7 @@ def test_a_clip_without_frames_shows_the_reason_and_its_middle_frame(recipe: Vid
     too_few_frames = strips_by_name["few.mp4"]
     rejected_early = strips_by_name["early.mp4"]
     assert 'class="status kept">kept' in too_few_frames
-    assert "without a document: 1 would be kept" in too_few_frames
+    assert "not packed: frames:too_few_frames, 1 would be kept" in too_few_frames
     assert 'class="status rejected">rejected' in rejected_early
     assert "too_long" in rejected_early
     for strip in (too_few_frames, rejected_early):

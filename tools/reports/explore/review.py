@@ -59,14 +59,26 @@ def _margin_sql(con: duckdb.DuckDBPyConnection, node: Node, statement: Node) -> 
     return f"if({value_sql(sql_of(node))}, 1, -1) * least({', '.join(distances)})"
 
 
-def original_sql(decided: Decided) -> str:
-    """Return SQL for the id of the sample as whose copy a row was rejected, or else NULL."""
-    originals = ["NULL::VARCHAR"]
+def duplicate_condition(decided: Decided) -> str:
+    """Return the condition of a rule that a sample duplicates another one, or "" without any."""
+    kinds = [parse_table(record.table).group for record in decided.parts[0].duplicates]
+    return f"({' OR '.join(f'{kind}_duplicate' for kind in kinds)})" if kinds else ""
+
+
+def original_sql(decided: Decided, *, only_rejected: bool) -> str:
+    """Return SQL for the id of the sample that a row duplicates, or else NULL.
+
+    With ``only_rejected``, a rule about duplicates must have rejected the row.
+    """
+    rejected = []
+    others = []
     # Later kinds of duplicates have larger groups, whose representatives are more likely kept.
     for record in reversed(decided.parts[0].duplicates):
         group = quote(f"{parse_table(record.table).group}_group")
+        original = f"nullif({group}, sample_id)"
+        others.append(original)
         for rule in decided.config.rules:
             if "representative" in duplicates_in(record, [rule.expression]):
-                is_copy = f"reason = {literal(rule.name)} AND {group} <> sample_id"
-                originals.append(f"if({is_copy}, {group}, NULL)")
-    return f"coalesce({', '.join(originals)})"
+                rejected.append(f"if(reason = {literal(rule.name)}, {original}, NULL)")
+    originals = rejected if only_rejected else rejected + others
+    return f"coalesce({', '.join(['NULL::VARCHAR', *originals])})"

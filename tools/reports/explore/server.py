@@ -17,12 +17,14 @@ import flask
 from werkzeug.serving import BaseWSGIServer
 
 from nextscale.infra.errors import NextscaleError
+from nextscale.infra.messages import echo
 from nextscale.infra.schema import OVERRIDE
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.tools.pages import html
 from nextscale.tools.pages.server import listen
 from nextscale.tools.pages.templates import TEMPLATES
-from nextscale.tools.reports.explore.views import Explorer, GridQuery
+from nextscale.tools.reports.explore.query import GridQuery
+from nextscale.tools.reports.explore.views import Explorer
 
 HOST = "127.0.0.1"
 _HEADERS = {
@@ -107,22 +109,17 @@ def create_app(snapshots: Snapshots, token: str) -> flask.Flask:
     @app.get("/<_>/sample")
     def sample(_: str) -> tuple[str, int]:
         """Render one sample with its rows in all tables."""
+        name = flask.request.args["id"]
         with snapshots.latest() as explorer:
             try:
-                values = explorer.history(flask.request.args["id"])
+                values = explorer.history(name) | {"error": None}
                 status = 200
             except _ERRORS as error:
-                values = {
-                    "lines": [str(error)],
-                    "verdict": [],
-                    "images": [],
-                    "videos": [],
-                    "strip": None,
-                }
+                values = {"error": str(error)}
                 status = 404
         selection = _read_selection()
-        back = f"{selection.link(page=selection.page)}#{flask.request.args['id']}"
-        return page("explore_sample.html", back=back, **values), status
+        here = selection.link(start=selection.start)
+        return page("explore_sample.html", here=here, asked=name, **values), status
 
     @app.post("/<_>/labels/<name>")
     def labels(_: str, name: str) -> tuple[dict[str, str], int]:
@@ -136,9 +133,12 @@ def create_app(snapshots: Snapshots, token: str) -> flask.Flask:
         return save(name, values)
 
     @app.get("/<_>/captions/<sample_id>")
-    def read_caption(_: str, sample_id: str) -> dict[str, str]:
+    def read_caption(_: str, sample_id: str) -> tuple[dict[str, str], int]:
         with snapshots.latest() as explorer:
-            return {"caption": explorer.read_caption(sample_id)}
+            try:
+                return {"caption": explorer.read_caption(sample_id)}, 200
+            except _ERRORS as error:
+                return {"error": str(error)}, 404
 
     @app.post("/<_>/captions/<sample_id>")
     def correct_caption(_: str, sample_id: str) -> tuple[dict[str, str], int]:
@@ -205,6 +205,6 @@ def serve_dataset(
     with closing(Snapshots(load)) as snapshots:
         snapshots.explorer.grid(query)  # Report invalid options before the server starts.
         server, address = create_server(snapshots, port)
-        print(f"open {address}{query.link().removeprefix('./')}\nCtrl-C stops it", flush=True)
+        echo(f"open {address}{query.link().removeprefix('./')}\nCtrl-C stops it")
         with suppress(KeyboardInterrupt):
             server.serve_forever()

@@ -5,14 +5,11 @@ which every request then filters. For a large dataset, this table has only a ran
 examples of rare rejection reasons, until the user asks for all samples.
 """
 
-import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
 
 import duckdb
 import pyarrow as pa
@@ -24,21 +21,14 @@ from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.tables import forgotten, leases
 from nextscale.operators.embeddings.learned import NAME
 from nextscale.pipelines.decisions import snapshot
-from nextscale.pipelines.decisions.rules import check_expression
-from nextscale.pipelines.decisions.values import columns_of as names_in
-from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.labels import load_labels, save_labels
-from nextscale.pipelines.stages.index_sources.override_file import Override, check_caption
-from nextscale.pipelines.stages.index_sources.overrides import (
-    load_override_labels,
-)
+from nextscale.pipelines.stages.index_sources.override_file import check_caption
 from nextscale.pipelines.summary.counts import outcome_tables, version_of
 from nextscale.pipelines.summary.subset import Subset, open_subset
 from nextscale.tools.pages.charts import BarChart, Histogram, bar_chart, histogram
 from nextscale.tools.reports.contact_sheets import (
-    PICK_ORDER,
     Choice,
     Preview,
     large_document,
@@ -48,53 +38,33 @@ from nextscale.tools.reports.contact_sheets import (
     read_samples,
 )
 from nextscale.tools.reports.explain import explain
-from nextscale.tools.reports.explore.review import closest_rule_sql, original_sql
+from nextscale.tools.reports.explore.filter_rules import write_rules
+from nextscale.tools.reports.explore.pending import OverrideState, load_override_states
+from nextscale.tools.reports.explore.query import PAGE_SAMPLES, GridQuery, add_condition
+from nextscale.tools.reports.explore.ranking import (
+    format_value,
+    rank_by_doubt,
+    rank_by_order,
+    rank_by_similarity,
+)
+from nextscale.tools.reports.explore.review import duplicate_condition, original_sql
 from nextscale.tools.reports.explore.verdict import describe_verdict
 from nextscale.tools.reports.filmstrip import find_strip
-from nextscale.tools.reports.search.samples import columns_of, condition_sql, samples_sql
-from nextscale.tools.reports.search.search import Searcher
+from nextscale.tools.reports.search.samples import (
+    as_rules_see_sql,
+    columns_of,
+    condition_sql,
+    samples_sql,
+)
+from nextscale.tools.reports.search.search import Searcher, has_embeddings
 
-PAGE_SAMPLES = 48
-MAX_PAGE = 200
+MAX_START = 200 * PAGE_SAMPLES
 _MAX_CHARTS = 12
-_FACET_COLUMNS = ("status", "reason", "topic")
+_FACET_COLUMNS = ("status", "reason", "not_packed", "topic")
 _FONT_SIZE = 38  # The charts of explore.html have this size, because they are scaled down.
-_DIRECTION = re.compile(r"(?is)(.*?)((?:\s+(?:ASC|DESC))?(?:\s+NULLS\s+(?:FIRST|LAST))?)\s*")
 _MAX_FACET_VALUES = 20
 _MAX_CHART_ROWS = 200_000
 _MIN_FOR_ESTIMATE = 10  # With fewer matches in the subset, no total is estimated.
-
-
-@dataclass(frozen=True)
-class GridQuery:
-    """The URL parameters that select the samples in the grid. A flag is on if it is not empty."""
-
-    where: str = ""  # An SQL condition that the samples must meet.
-    text: str = ""  # A text query for the embedding search.
-    like: str = ""  # The id of a sample, to search for similar samples.
-    order: str = ""  # An SQL expression to sort by, which may end with DESC. The default is random.
-    label: str = "bad"  # The name of the label that the keyboard sets.
-    unlabelled: str = ""  # A flag that hides the samples that already have this label.
-    doubtful: str = ""  # A flag that sorts by the distance from the rules' thresholds.
-    copies: str = ""  # A flag that only shows the samples that were rejected as copies.
-    page: int = 0
-    exact: str = ""  # A flag that reads all samples of a large dataset instead of its subset.
-
-    def link(self, **changes: Any) -> str:
-        """Return the relative URL of this query with some fields changed, by default on page 0."""
-        changes.setdefault("page", 0)
-        fields = vars(replace(self, **changes))
-        return "./?" + urlencode({name: value for name, value in fields.items() if value})
-
-    def narrowed(self, condition: str) -> str:
-        """Return the URL of this query with an SQL ``condition`` added to its filter by AND."""
-        if not self.where.strip():
-            return self.link(where=condition)
-
-        # OR binds less tightly than AND, and a comment would swallow the new condition.
-        needs_parentheses = re.search(r"\bor\b|--", self.where, re.IGNORECASE)
-        current = f"({self.where}\n)" if needs_parentheses else self.where
-        return self.link(where=f"{current} AND {condition}")
 
 
 class Tile(NamedTuple):
@@ -104,9 +74,19 @@ class Tile(NamedTuple):
     outcome: str  # The status and its reason, such as "rejected: blurred".
     label: bool | None
     preview: Preview
-    override: Override | None  # The label `override`, which a run may not have applied yet.
-    original: Preview | None  # The sample as whose copy this sample was rejected.
+    override: OverrideState
+    original: Preview | None  # The sample that this sample duplicates.
     score: str  # The name and the value of one score, or "".
+
+
+class Media(NamedTuple):
+    """A sample on its own page. Images and videos are data URIs."""
+
+    sample_id: str
+    key: str
+    images: Sequence[str] = ()
+    videos: Sequence[str] = ()
+    texts: Sequence[str] = ()
 
 
 class Filter(NamedTuple):
@@ -154,7 +134,8 @@ class Explorer:
         self.columns = columns_of(self._con, "FROM explored")
         rows = self._default.subset.restrict(self._decided, with_examples=True)
         self._rule_columns = rows.columns(self._con)
-        self._original_sql = original_sql(self._decided)
+        self.duplicate_condition = duplicate_condition(self._decided)
+        self.can_search = has_embeddings(recipe)
 
     def _read_version(self) -> str:
         """Return a digest that changes with the dataset's tables, also if only a score does."""
@@ -202,8 +183,8 @@ class Explorer:
     def grid(self, selection: GridQuery) -> dict[str, Any]:
         """Return the variables of explore.html: one page of samples, counts and histograms."""
         _check_label_name(selection.label)
-        if not 0 <= selection.page <= MAX_PAGE:
-            raise ConfigError(f"page is {selection.page}: use 0 to {MAX_PAGE}, and a condition")
+        if not 0 <= selection.start <= MAX_START:
+            raise ConfigError(f"start is {selection.start}: use 0 to {MAX_START}, and a condition")
 
         if selection.exact:
             if self._complete is None:
@@ -217,23 +198,21 @@ class Explorer:
         labels = load_labels(self.recipe.storage, self.recipe.dataset, selection.label)
         con.register("labelled", pa.table({"sample_id": pa.array(labels.keys(), pa.string())}))
         rows = f"FROM explored WHERE {condition_sql(selection.where, self.columns, 'where')}"
+        where = selection.where
+        if selection.copies and self.duplicate_condition:
+            rows += f" AND {self.duplicate_condition}"
+            where = add_condition(where, self.duplicate_condition)
         if selection.unlabelled:
             rows += " AND sample_id NOT IN (FROM labelled)"
-        if selection.copies:
-            rows += f" AND {self._original_sql} IS NOT NULL"
 
         num_unsearched = 0
-        if selection.text or selection.like:
+        if selection.is_search:
             matching = con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
             searched = self._searcher.select_searchable(matching["sample_id"].combine_chunks())
             num_unsearched = len(matching) - len(searched)
             con.register("searched", searched)
             rows += " AND sample_id IN (FROM searched)"
-            chosen = self._page_by_similarity(rows, selection)
-        elif selection.doubtful:
-            chosen = self._page_by_doubt(rows, selection)
-        else:
-            chosen = self._page_by_order(rows, selection)
+        chosen = self._choose_page(rows, selection)
         tiles = self._make_tiles(chosen, labels, selection)
 
         # A large dataset's subset has all ids below a limit, which is random as ids are hashes. It
@@ -252,10 +231,10 @@ class Explorer:
             "num_unsearched": num_unsearched,
             "subset": None if subset.is_exact else str(subset),
             "estimate": estimate,
-            "has_more": total > (selection.page + 1) * PAGE_SAMPLES,
+            "page_samples": PAGE_SAMPLES,
             "filters": self._filters(f"{rows} AND {is_random}", selection),
             "facets": self._facets(f"{rows} AND {is_random}", selection),
-            "rules": self._as_rules(selection.where),
+            "rules": write_rules(con, selection, where, self._rule_columns),
         }
 
     def _make_tiles(
@@ -263,8 +242,10 @@ class Explorer:
     ) -> list[Tile]:
         """Return the preview, outcome and label of each chosen sample that the database has."""
         ids = [choice.sample_id for choice in chosen]
+        outcome_sql = "concat_ws(', not packed: ', concat_ws(': ', status, reason), not_packed)"
+        original_id = original_sql(self._decided, only_rejected=not selection.copies)
         rows = self._con.execute(
-            f"SELECT sample_id, concat_ws(': ', status, reason), {self._original_sql} "
+            f"SELECT sample_id, {outcome_sql}, {original_id} "
             "FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
             [ids],
         ).fetchall()
@@ -281,7 +262,7 @@ class Explorer:
             for choice, preview in zip(shown, sample_previews, strict=True)
         }
         originals = {id_: by_id[original] for id_, original in original_ids.items()}
-        overrides = load_override_labels(recipe)
+        overrides = load_override_states(self._con, recipe, ids)
         scores = self._describe_scores(ids, selection)
         return [
             Tile(
@@ -289,7 +270,7 @@ class Explorer:
                 outcomes[id_],
                 labels.get(id_),
                 by_id[id_],
-                overrides.get(id_),
+                overrides[id_],
                 originals.get(id_),
                 scores[id_],
             )
@@ -317,9 +298,7 @@ class Explorer:
             if name in ("width", "height") and name not in asked:  # Either side may be too short.
                 descriptions[sample_id] = f"{known['width']} × {known['height']} pixels"
             else:
-                descriptions[sample_id] = (
-                    f"{name} {_format_sort_value(known[name])}" if name else ""
-                )
+                descriptions[sample_id] = f"{name} {format_value(known[name])}" if name else ""
         return descriptions
 
     @property
@@ -331,55 +310,36 @@ class Explorer:
             if pa.types.is_floating(field.type) or field.name in ("width", "height")
         ]
 
-    def _page_by_similarity(self, rows: str, selection: GridQuery) -> list[Choice]:
-        """Return one page of the query ``rows``, ranked by similarity to a text or a sample."""
-        if selection.text:
-            query = self._searcher.encode(selection.text)
-        else:
-            query = self._searcher.vector_of(selection.like)
+    def _choose_page(self, rows: str, selection: GridQuery) -> list[Choice]:
+        """Return one page of the query ``rows``.
 
+        A search, the doubt and the order apply in this sequence. The first one that is set chooses
+        the samples, and the others sort them within the page.
+        """
+        con = self._con
+        rankings: list[Callable[[str, int], list[Choice]]] = []
+        if selection.is_search:
+            rankings.append(partial(self._rank_by_similarity, selection))
+        if selection.doubtful:
+            rankings.append(partial(rank_by_doubt, con, self._decided, self._rule_columns))
+        if selection.order.strip() or not rankings:
+            rankings.append(partial(rank_by_order, con, selection.order, self.columns))
+
+        chosen = rankings[0](rows, selection.start)
+        for rank in rankings[1:]:
+            ids = pa.array([choice.sample_id for choice in chosen], pa.string())
+            con.register("on_page", pa.table({"sample_id": ids}))
+            chosen = rank(f"{rows} AND sample_id IN (FROM on_page)", 0)
+        return chosen
+
+    def _rank_by_similarity(self, selection: GridQuery, rows: str, start: int) -> list[Choice]:
         # The search covers the whole dataset, so restrict it if the page shows only a part.
         allowed_ids = None
         is_filtered = selection.where or selection.unlabelled or selection.copies
         if is_filtered or not self._current.subset.is_exact:
             matching = self._con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
             allowed_ids = matching["sample_id"].combine_chunks()
-
-        offset = selection.page * PAGE_SAMPLES
-        matches = self._searcher.nearest(query, offset + PAGE_SAMPLES, allowed_ids)
-        choices = []
-        for match in matches.slice(offset).to_pylist():
-            # For a clip or a web page, add the best frame's time or the best image's position.
-            place = "" if match["place"] is None else f" at {match['place']:g}"
-            choices.append(Choice(match["sample_id"], f"{match['similarity']:.3f}{place}"))
-        return choices
-
-    def _page_by_doubt(self, rows: str, selection: GridQuery) -> list[Choice]:
-        """Return one page of the query ``rows``, starting with the closest decisions of rules."""
-        self._decided.config.check(self._rule_columns)  # Stored rules are not trusted.
-        is_settled = f"status = 'failed' OR reason IS NOT DISTINCT FROM '{OVERRIDE}'"
-        result = self._con.execute(
-            "SELECT sample_id, if(reason IS NULL, _closest.rule, '') "
-            f"FROM (SELECT *, {closest_rule_sql(self._con, self._decided)} AS _closest {rows}) "
-            f"ORDER BY {is_settled}, abs(_closest.margin), {PICK_ORDER} "
-            f"LIMIT {PAGE_SAMPLES} OFFSET {selection.page * PAGE_SAMPLES}"
-        )
-        return [Choice(id_, f"{rule}?" if rule else "") for id_, rule in result.fetchall()]
-
-    def _page_by_order(self, rows: str, selection: GridQuery) -> list[Choice]:
-        """Return one page of the query ``rows``, sorted by the user's expression or at random."""
-        match = _DIRECTION.fullmatch(selection.order)
-        assert match is not None  # The pattern matches any text.
-        expression, direction = match.groups(default="")
-        if expression:
-            check_expression(expression, self.columns, "order")
-        value = value_sql(expression) if expression else "NULL"
-        result = self._con.execute(
-            f"SELECT sample_id, {value} AS _value FROM ({rows}) "
-            f"ORDER BY _value {direction}, {PICK_ORDER} "
-            f"LIMIT {PAGE_SAMPLES} OFFSET {selection.page * PAGE_SAMPLES}"
-        )
-        return [Choice(id_, _format_sort_value(value)) for id_, value in result.fetchall()]
+        return rank_by_similarity(self._searcher, selection, allowed_ids, start)
 
     def _filters(self, rows: str, selection: GridQuery) -> list[Filter]:
         """Return clickable histograms of the scores, over a random sample of the query ``rows``.
@@ -423,58 +383,47 @@ class Explorer:
             ]
         return facets
 
-    def _as_rules(self, where: str) -> dict[str, str]:
-        """Return YAML rules that "keep" only the samples meeting ``where``, or that "reject" them.
-
-        There are none if the condition is empty, or uses columns that rules cannot read.
-        """
-        try:
-            if condition_sql(where, self._rule_columns) == "true":
-                return {}
-        except ConfigError:
-            return {}
-
-        comment_end = "\n" if "--" in where else ""
-        conditions = {"keep": where, "reject": f"({where}{comment_end}) IS NOT TRUE"}
-        column = min(names_in(where), default="filter")
-        rules = {}
-        for action, condition in conditions.items():
-            rule = {"name": f"{column}_{digest(condition)[:4]}", "keep": condition}
-            rules[action] = "- " + json.dumps(rule, ensure_ascii=False)
-        return rules
-
-    def history(self, sample_id: str) -> dict[str, Any]:
+    def history(self, name: str) -> dict[str, Any]:
         """Return the variables of a sample's page: its verdict, its media, and `explain`."""
         recipe = self.recipe
-        lines = list(explain(recipe.storage, sample_id, recipe.dataset))
+        con = self._largest_con
+        lines = list(explain(recipe.storage, name, recipe.dataset, full=True))
+        sample_id, _, key = lines[0].partition("  ")
 
-        rows = read_samples(
-            self._largest_con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
-        )
-        images: list[str] = []
-        videos: list[str] = []
-        texts: Sequence[str] = ()
-        for row in rows:
-            if recipe.modality.is_image:
-                images += large_images(row)
-            elif recipe.modality.example == "clip":
-                videos += large_videos(row)
-            else:
-                [source] = (source for source in recipe.sources if source.name == row["source"])
-                texts, images = large_document(source, row)
+        original_id = original_sql(self._decided, only_rejected=False)
+        originals = con.execute(
+            "SELECT sample_id, key FROM samples WHERE sample_id IN "
+            f"(SELECT {original_id} FROM explored WHERE sample_id = ?)",
+            [sample_id],
+        ).fetchall()
         has_frames = recipe.modality.example == "clip"
         return {
             "lines": lines,
             "verdict": self._describe_verdict(sample_id),
-            "images": images,
-            "videos": videos,
-            "texts": texts,
-            "strip": find_strip(self._largest_con, recipe, sample_id) if has_frames else None,
+            "media": self._read_media(sample_id, key),
+            "original": self._read_media(*originals[0]) if originals else None,
+            "strip": find_strip(con, recipe, sample_id) if has_frames else None,
         }
+
+    def _read_media(self, sample_id: str, key: str) -> Media:
+        recipe = self.recipe
+        media = Media(sample_id, key)
+        for row in read_samples(
+            self._largest_con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
+        ):
+            if recipe.modality.is_image:
+                return media._replace(images=large_images(row))
+            if recipe.modality.example == "clip":
+                return media._replace(videos=large_videos(row))
+            [source] = (source for source in recipe.sources if source.name == row["source"])
+            texts, images = large_document(source, row)
+            return media._replace(images=images, texts=texts)
+        return media
 
     def _describe_verdict(self, sample_id: str) -> list[tuple[str, str]]:
         rows = self._largest_con.sql(
-            "FROM explored JOIN (SELECT sample_id, failed_message, not_packed FROM results "
+            f"FROM ({as_rules_see_sql('FROM explored', self._rule_columns)}) "
+            "JOIN (SELECT sample_id, failed_message FROM results "
             "WHERE dataset = $dataset AND sample_id = $id) USING (sample_id)",
             params={"dataset": self.recipe.dataset, "id": sample_id},
         ).to_arrow_table()
@@ -482,12 +431,15 @@ class Explorer:
 
     def read_caption(self, sample_id: str) -> str:
         """Return a sample's whole caption for editing. Previews only have its start."""
-        override = load_override_labels(self.recipe).get(sample_id)
-        if override and override.caption:
-            return override.caption
-        query = "SELECT max(caption) FROM results WHERE dataset = ? AND sample_id = ?"
-        [(caption,)] = self._largest_con.execute(query, [self.recipe.dataset, sample_id]).fetchall()
-        return caption or ""
+        con = self._largest_con
+        rows = con.execute(
+            "SELECT caption FROM explored WHERE sample_id = ?", [sample_id]
+        ).fetchall()
+        if not rows:
+            raise ConfigError(f"the dataset has no sample {sample_id}: reload the page")
+        [(caption,)] = rows
+        state = load_override_states(con, self.recipe, [sample_id])[sample_id]
+        return (state.wanted and state.wanted.caption) or state.uncorrected(caption)
 
     def save(
         self, name: str, values: Mapping[str, bool | None], caption: str | None = None
@@ -538,10 +490,3 @@ def _check_label_name(name: str) -> None:
     """Raise ConfigError unless a label's name could also be the name of a `learned` score."""
     if not NAME.fullmatch(name):
         raise ConfigError(f"label name is {name!r}: use lower-case letters, digits and _")
-
-
-def _format_sort_value(value: Any) -> str:
-    """Format the value by which a sample was sorted, for the note below its thumbnail."""
-    if value is None:
-        return ""
-    return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -37,7 +37,7 @@ from nextscale.tools.pages import html
 from nextscale.tools.pages.templates import TEMPLATES
 from nextscale.tools.reports.contact_sheets import image_uri, shrink
 from nextscale.tools.reports.inspect import pack_drawing
-from nextscale.tools.reports.sections import mix_sections
+from nextscale.tools.reports.sections import component_usages, mix_sections
 
 SIDE = 360  # Longer side of an image, in pixels.
 TEXT_CHARACTERS = 4_000
@@ -135,6 +135,7 @@ def write_mixture_report(mixture: Mixture, path: str | None = None) -> str:
     number = max(range(min(record.num_rows, REPORT_CANDIDATES)), key=count_sources, default=0)
     values = _describe_pack(storage, record, number, REPORT_IMAGES)
     values |= {"mixture": mixture.name, "mixes": mix_sections(storage, [record])}
+    values["usages"] = component_usages(storage, record)
     return html.write_page(path, html.render(TEMPLATES, "report_mixture.html", **values))
 
 

@@ -11,24 +11,36 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.decisions.values import value_sql
 
-RESULT_COLUMNS = ("status", "reason", "repeats")
+RESULT_COLUMNS = ("caption", "topic", "status", "reason", "not_packed", "repeats")
+RULE_NAMES = {"caption": "source_caption", "topic": "score_topic"}
+"""The columns that mean something else in rules than in `results`, and their other names."""
 
 
 def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
-    """Return a query for each sample's scores, together with its final status, reason and repeats.
+    """Return a query for each sample's scores, together with its `RESULT_COLUMNS` of `results`.
 
     ``con`` must have the workspace's views.
     """
     hidden = {*NOT_FOR_RULES, *RESULT_COLUMNS, *NOT_SCORES}
-    names = [quote(name) for name in decided.columns(con).names if name not in hidden]
+    rule_names = decided.columns(con).names
+    columns = [f"s.{quote(name)}" for name in rule_names if name not in hidden]
+    columns += [f"r.{name}" for name in RESULT_COLUMNS]
+    columns += [f"s.{name} AS {alias}" for name, alias in RULE_NAMES.items() if name in rule_names]
     results = (
         f"SELECT sample_id, {', '.join(RESULT_COLUMNS)} "
         f"FROM results WHERE dataset = {literal(decided.dataset)}"
     )
     return (
-        f"SELECT {', '.join(['sample_id', *names, *RESULT_COLUMNS])} "
-        f"FROM ({decided.scores}) JOIN ({results}) USING (sample_id)"
+        f"SELECT sample_id, {', '.join(columns)} "
+        f"FROM ({decided.scores}) AS s JOIN ({results}) AS r USING (sample_id)"
     )
+
+
+def as_rules_see_sql(rows: str, rule_columns: pa.Schema) -> str:
+    """Return rows of `samples_sql` with the values that the rules have read."""
+    names = [name for name in RULE_NAMES if name in rule_columns.names]
+    replaced = ", ".join(f"{RULE_NAMES[name]} AS {name}" for name in names)
+    return f"SELECT * REPLACE ({replaced}) FROM ({rows})"
 
 
 def columns_of(con: duckdb.DuckDBPyConnection, rows: str) -> pa.Schema:

@@ -63,6 +63,12 @@ def _find_embedding_operator(recipe: Recipe) -> tuple[ScoreGroup, InnerEmbedding
     )
 
 
+def has_embeddings(recipe: Recipe) -> bool:
+    """Return whether a recipe stores embeddings, which a search needs."""
+    operators = (operator for group in recipe.scores for operator in group.operators)
+    return any(isinstance(operator, InnerEmbeddings | ImageEmbedding) for operator in operators)
+
+
 class Searcher:
     """Nearest-neighbour search over the stored embeddings of a dataset."""
 
@@ -282,7 +288,7 @@ def search(
     Args:
         recipe: The recipe of a curated dataset that has `image_embedding` or `inner_embeddings`.
         query: A text, the `Path` of an image, or a uint8 RGB image [height, width, 3].
-        where: An SQL condition over the columns of rules, ``status``, ``reason`` and ``repeats``.
+        where: An SQL condition over the scores, and over `RESULT_COLUMNS` of `results`.
         limit: The maximum number of samples.
         exact: Whether to scan all embeddings even if the dataset is large enough for an index.
 

@@ -1,10 +1,9 @@
 """The page of `nextscale explore` in a real browser, and what its server refuses."""
 
 import shutil
-import threading
 import urllib.error
 import urllib.request
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -12,7 +11,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 import yaml
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 import nextscale
 from nextscale.infra.errors import ConfigError
@@ -20,7 +19,6 @@ from nextscale.infra.schema import sample_id
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.summary import counts, subset
-from nextscale.tools.reports.explore.server import Snapshots, create_server
 from nextscale.tools.reports.explore.views import Explorer
 from nextscale.tools.reports.report import write_report
 from tests.clips import write_clip
@@ -29,6 +27,9 @@ from tests.pipelines.modality_files import add_image, write_recipe
 from tests.pipelines.projects import command
 from tests.pipelines.stages.recaption.example_captions import packed_texts
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
+from tests.tools.reports.browser import browser, filtered, page, serve, show, total
+
+__all__ = ["browser", "page"]
 
 pytestmark = pytest.mark.xdist_group("explore")
 # Only the search for similar images needs embeddings, which take most of the time.
@@ -51,52 +52,6 @@ def address(recipe):
         yield address
 
 
-@contextmanager
-def serve(recipe, port=0):
-    snapshots = Snapshots(lambda: recipe)
-    server, address = create_server(snapshots, port)
-    assert server.socket.getsockname()[0] == "127.0.0.1"
-    threading.Thread(target=server.serve_forever).start()
-    try:
-        yield address
-    finally:
-        server.shutdown()
-        server.server_close()
-        snapshots.close()
-
-
-@pytest.fixture(scope="module")
-def browser():
-    if (chromium := shutil.which("chromium")) is None:
-        pytest.skip("needs chromium")
-    expect.set_options(timeout=60_000)  # The default of 5 s is too short for a busy machine.
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium)
-        yield browser
-        browser.close()
-
-
-@pytest.fixture
-def page(browser):
-    """An empty page, which shares no state with those of other tests."""
-    with browser.new_context(permissions=["clipboard-read", "clipboard-write"]) as context:
-        yield context.new_page()
-
-
-def filtered(address, where):
-    return f"{address}?{urlencode({'where': where})}"
-
-
-def show(page, where):
-    page.fill("[name=where]", where)
-    with page.expect_navigation():
-        page.press("[name=where]", "Enter")
-
-
-def total(page):
-    return int(page.inner_text("#total"))
-
-
 def test_a_tile_shows_both_sides_if_a_rule_reads_its_size(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     add_shapes(range(2))
@@ -116,7 +71,8 @@ def test_conditions_and_histograms_filter_the_grid(page, address, recipe):
     assert (total(page), page.locator("figure img").count()) == (69, 48)
     show(page, "status = 'rejected' OR width > 500")
     total_before = total(page)
-    assert page.locator("#rules").count() == 0  # A rule cannot use the status.
+    assert page.locator("#rules").count() == 0
+    expect(page.locator("#no-rule")).to_contain_text("rules cannot read status")
 
     # A click on a histogram bar shows as many samples as the bar's title counts.
     bar = page.locator("svg[aria-label=width] a").first
@@ -207,9 +163,13 @@ def test_a_click_finds_similar_images_and_the_history(page, tmp_path, monkeypatc
 def test_keyboard_shortcuts_save_labels(page, address, recipe):
     page.goto(filtered(address, "key LIKE '00%'"))
     ids = [tile.get_attribute("data-id") for tile in page.locator("figure").all()]
-    # `y` answers yes and moves on, so tiles 0 and 2 get a yes. `r` answers no for the rest, and `u`
-    # removes the label of tile 2.
-    for key in ("y", "ArrowRight", "y", "r", "ArrowLeft", "u"):
+    # `y` answers yes and moves on, so tiles 0 and 2 get a yes. `r` answers no for the rest.
+    for key in ("y", "ArrowRight", "y", "r"):
+        page.keyboard.press(key)
+    expect(page.locator("#status")).to_have_text("Saved.")
+    # A new page has no change to undo, so `u` removes the label of the selected tile.
+    page.reload()
+    for key in ("ArrowLeft", "u"):
         page.keyboard.press(key)
     expect(page.locator("#status")).to_have_text("Saved.")
     expected = dict.fromkeys(ids[1:2] + ids[3:], False) | {ids[0]: True}
@@ -349,7 +309,7 @@ def test_keys_only_change_the_sample_that_the_user_sees(page, address):
         expect(tile).to_have_attribute("data-label", "null")
 
     page.keyboard.press("u")
-    expect(page.locator("#status")).to_contain_text("no label to undo")
+    expect(page.locator("#status")).to_contain_text("no change to undo")
 
     page.evaluate("window.scrollTo(0, 0)")
     page.keyboard.press("d")
@@ -414,8 +374,8 @@ def test_an_edit_or_a_page_is_shown_whole_and_can_be_dropped(page, name, tmp_pat
         page.locator(f"figure[data-id='{dropped}'] a.history").click()
         expect(page.locator("#verdict")).to_contain_text("override")
         # An edit has a third image, which shows its change.
-        assert page.locator("main > img").count() == {"edits": 3, "pages": 2}[name]
-        assert page.locator("#texts p").count() == {"edits": 0, "pages": 2}[name]
+        assert page.locator("#sample > img").count() == {"edits": 3, "pages": 2}[name]
+        assert page.locator("#sample .texts p").count() == {"edits": 0, "pages": 2}[name]
     rejected = "SELECT sample_id FROM results WHERE status = 'rejected'"
     assert query(dataset.recipe, rejected) == [(dropped,)]
 
