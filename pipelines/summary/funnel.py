@@ -318,7 +318,7 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
 
 
 def step_label(step: str) -> str:
-    """Return the name under which a step is shown. It ends with the step's reason, if it has one."""
+    """Return the name under which a step is shown, which ends with its reason if it has one."""
     if step == RESAMPLED:
         return "rejected by topic resampling"
     # The line's place below "selected" shows that a loss is a later one.

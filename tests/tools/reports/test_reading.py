@@ -67,6 +67,7 @@ def test_the_mixture_counts_its_unused_documents_and_draws_both_shares(page, fol
         assert 100 * (mark["x"] - track["x"]) / track["width"] == pytest.approx(asked, abs=0.5)
 
 
+@pytest.mark.nightly
 def test_each_tile_leads_to_a_visible_section_and_the_funnel_has_no_sql(page, folder):
     page.goto((folder / "pool.html").as_uri())
     expect(page.locator(".funnel")).to_contain_text("rejected by topic resampling")
@@ -78,6 +79,7 @@ def test_each_tile_leads_to_a_visible_section_and_the_funnel_has_no_sql(page, fo
     expect(page.locator("#packs .card")).to_be_visible()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["both", "pool"])
 def test_a_phone_shows_all_shares_in_whole_words(page, folder, name):
     page.set_viewport_size({"width": 375, "height": 700})

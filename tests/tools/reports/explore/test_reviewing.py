@@ -125,6 +125,7 @@ def test_each_change_is_undone_in_reverse_order(page, address, recipe):
     assert labels(recipe, "undone") == {}
 
 
+@pytest.mark.nightly
 def test_a_key_first_shows_a_tile_of_which_only_an_edge_is_visible(page, address, recipe):
     page.set_viewport_size({"width": 500, "height": 400})
     page.goto(f"{address}?label=edge")
@@ -139,6 +140,7 @@ def test_a_key_first_shows_a_tile_of_which_only_an_edge_is_visible(page, address
     assert labels(recipe, "edge") == {chosen.get_attribute("id"): True}
 
 
+@pytest.mark.nightly
 def test_next_skips_and_repeats_no_unlabelled_sample(page, address, monkeypatch):
     for module in (ranking, views):
         monkeypatch.setattr(module, "PAGE_SAMPLES", 3)
@@ -153,6 +155,7 @@ def test_next_skips_and_repeats_no_unlabelled_sample(page, address, monkeypatch)
     assert len(seen) == len(set(seen)) == 8
 
 
+@pytest.mark.nightly
 def test_cancel_discards_a_caption_that_the_server_has_refused(page, address):
     page.goto(address)
     tile(page, 3).press("e")
@@ -166,6 +169,7 @@ def test_cancel_discards_a_caption_that_the_server_has_refused(page, address):
         page.get_by_text("Cancel").click()
 
 
+@pytest.mark.nightly
 def test_without_embeddings_nothing_invites_a_search_and_unknown_ids_are_named(page, address):
     page.goto(address)
     assert "similar" not in page.inner_text("#hint")
@@ -180,6 +184,7 @@ def test_without_embeddings_nothing_invites_a_search_and_unknown_ids_are_named(p
         assert page.goto(address + path).status == 400
 
 
+@pytest.mark.nightly
 def test_overrides_are_marked_until_a_run_applies_them(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("overrides.csv").write_text("sample,decision\n4.png,drop\n")
