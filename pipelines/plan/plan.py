@@ -325,7 +325,7 @@ def count_samples(
         kept = {fate: round(count.num_kept / output.fraction) for fate, count in counts.items()}
         num_absent = kept[Fate.DELETED]
         num_lost = num_absent + kept[Fate.REJECTED]
-        num_spare = kept[Fate.ADDED] + kept[Fate.KEPT] - kept[Fate.DISPLACED]
+        num_spare = max(kept[Fate.ADDED] + kept[Fate.KEPT] - kept[Fate.DISPLACED], 0)
         num_made_up = min(num_spare, round(turnover * num_stored))
         if num_lost <= num_made_up:
             return

@@ -84,6 +84,7 @@ def test_losses_add_up_until_a_run_has_consent(num_new):
     command(*NIGHTLY)
 
 
+@pytest.mark.nightly
 def test_samples_that_return_or_whose_versions_have_expired_are_not_added():
     write_recipe()
     for numbers in (range(40), range(8, 40), range(40), range(32)):
@@ -95,6 +96,7 @@ def test_samples_that_return_or_whose_versions_have_expired_are_not_added():
     command(*NIGHTLY)
 
 
+@pytest.mark.nightly
 def test_a_dataset_that_has_grown_adds_up_the_losses_of_its_new_samples():
     write_recipe()
     for size in (5, 40, 32):
@@ -138,6 +140,7 @@ def test_since_and_the_report_name_each_fate_and_its_advice_updates_the_packs():
         assert not describe_packs(table, "pool")
 
 
+@pytest.mark.nightly
 def test_a_corrected_caption_outdates_the_packs_even_without_earlier_versions():
     save_image("pool/0.png", 0, caption="Colours")
     command("pack", save_recipe("pool", **MOSAIC))

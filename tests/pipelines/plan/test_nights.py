@@ -12,7 +12,6 @@ from nextscale.examples.own_tokenizer import MosaicNetwork
 from nextscale.pipelines.plan import guard
 from tests.answers import CountingServer
 from tests.pipelines.projects import command, save_image, save_recipe, save_rows, select
-from tests.tiers import nightly_except
 
 MOSAIC = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}}
 PACK = {"outdated": "remove"}
@@ -106,7 +105,8 @@ def compare_by_hand(old, new):
     return +counts, num_deleted + counts["newly rejected"]
 
 
-@pytest.mark.parametrize("seed", nightly_except(range(4), 0))
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(4))
 def test_random_nights_do_what_their_plan_says_and_since_agrees_with_the_results(seed, monkeypatch):
     rng = random.Random(seed)
     planned = {}

@@ -87,6 +87,7 @@ def test_a_new_prompt_of_one_style_leaves_the_other_style_and_gives_a_fresh_tabl
     assert read_captions("workspace") == read_captions("fresh")
 
 
+@pytest.mark.nightly
 def test_the_plan_counts_new_requests_beside_the_repeated_ones(server):
     save_recipe("pool", captions=server.captions(prompt="Describe it.", keep_given=True), **MOSAIC)
     command(*NIGHTLY)
