@@ -71,6 +71,12 @@ DROPPED = make_schema(
     column("end_s", pa.float64(), "seconds", "The end of a clip in its video."),
     column("length", pa.int64(), "bytes", "The size of its file, if the source lists it."),
     column("caption_hash", pa.string(), "", "A hash of the caption, if only one row is meant."),
+    column(
+        "admits",
+        pa.string(),
+        "",
+        "For a `keep`, a hash of what it has first applied to. Takedowns still hold anything else.",
+    ),
     column("image", pa.string(), "", "The hash of one of the images of a dropped sample."),
     column("position", pa.int32(), "", "The place of this image in the sample."),
     column("phash", pa.uint64(), "bits", "The perceptual hash of the image or clip."),

@@ -4,7 +4,7 @@
 neither can be read. All files have the same salt, so that a value is hashed once for any number of
 requests. ``images`` has a `RemovedImage` for each removed image. These cannot be salted, because
 copies are only similar. ``reread`` has the salted ids of samples that may show such an image, and
-that the next run must therefore read again.
+that the next run must therefore read again, and their salted contents.
 
 Indexing replaces a listed row by a *tombstone*, which contains nothing of the sample but lets the
 funnel count it. The list has the sizes of removed files, by which it finds them under new names.
@@ -90,7 +90,7 @@ def add(
         storage: The workspace.
         values: Sample ids and contents, of which salted hashes are stored.
         images: The text of each `RemovedImage`.
-        reread: The ids of the samples that must be compared with the list again.
+        reread: The ids and contents of the samples that must be compared with the list again.
     """
     existing_salt = next(iter(_hashes(storage)), None)
     salt = existing_salt or secrets.token_hex(16)
@@ -137,9 +137,18 @@ def _read_images(storage: Storage, names: tuple[str, ...]) -> RemovedImages:
 
 
 def count_rereads(storage: Storage, ids: Iterable[str]) -> list[int]:
-    """Return for each sample how many takedowns have asked to read it again."""
+    """Return for each sample or content how many takedowns have asked to read it again."""
     counts_by_salt = _read_rereads(storage, tuple(storage.names(FOLDER))).items()
     return [sum(counts[_hash(salt, id_)] for salt, counts in counts_by_salt) for id_ in ids]
+
+
+def name_admission(storage: Storage, content_hash: str) -> str:
+    """Return what a new `keep` admits: a content, despite the takedowns that have held it so far.
+
+    A person has not seen a later file or takedown, so either of them changes the result.
+    """
+    [num_takedowns] = count_rereads(storage, [content_hash])
+    return digest(content_hash, str(num_takedowns))
 
 
 def count_all_rereads(storage: Storage) -> int:

@@ -204,6 +204,8 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
         cuts = {"quantiles": read_cuts(con, decision), "held": held is not None}
         metadata: dict[str, Any] = {"cuts": cuts, RELATIVE_RULES: decision.relative_rules}
         metadata |= _describe_balance(con, decision)
+        if decision.config.balance or decision.dropped:  # Both change the table's fingerprint.
+            metadata[OWN_FINGERPRINT] = decision.own_fingerprint
         if decision.selection is None:
             _note_held_cuts(con, decision)
         written = _update_parts(con, storage, decision_of_parts, rejection_sqls, old)
@@ -252,7 +254,6 @@ def _describe_balance(con: duckdb.DuckDBPyConnection, decision: Decision) -> dic
     return {
         "dataset": decision.dataset,
         BALANCE_SPEC: decision.config.balance_spec,
-        OWN_FINGERPRINT: decision.own_fingerprint,
         HAS_WHERE: len(decision.rules) > len(decision.config.rules),
         "usability": list(decision.usability),
         "topic_rows": read_topic_rows(con),

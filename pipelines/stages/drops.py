@@ -24,6 +24,7 @@ from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.decision_schemas import DROPPED
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, fingerprint, hide_table, load_record
@@ -171,6 +172,10 @@ class DroppedTable(DriverTable):
             rows = by_name.get(digest(name), [])
             old_rows = earlier.get(digest(name), [])
             latest = rows or old_rows
+            if is_kept and latest:
+                admits = old_rows[-1]["admits"] if old_rows else None
+                admits = admits or forgotten.name_admission(storage, latest[-1]["content_hash"])
+                latest = [row | {"admits": admits} for row in latest]
             if is_kept or any(
                 row["caption_hash"] or row["sample_id"] in kept_ids for row in latest
             ):

@@ -268,6 +268,8 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
             "run `nextscale curate` without the rules that need no media"
         )
     if request.dry_run:
+        if removal.related and not request.keep_copies:
+            print("a takedown would stop: add --with-copies to include these, or --keep-copies")
         return not removal.untested
 
     forget(recipe, removal, places)
@@ -334,10 +336,10 @@ def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
         print(f"  includes {name}, which only met the condition earlier")
     for name in sorted(removal.returning):
         print(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
-    for name in sorted(removal.related - removal.returning - removal.uncertain):
+    for name in sorted(removal.related - removal.returning):
         print(f"  does not include {name}, which is a near-duplicate or shares a file")
     for name in sorted(removal.uncertain):
-        print(f"  holds {name}, which may be a copy: `keep` admits it, and --ids removes it")
+        print(f"  holds {name}, which may be a copy: a new `keep` admits it, and --ids removes it")
     for line in describe_removal(storage, removal, places):
         print(line)
 
@@ -527,7 +529,8 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     places = places or find_places(storage, removal)
     # Mark the takedown as pending, so that it resumes after a crash.
     replace(removal, hashes=removal.hashes | places.answers.pixel_hashes).save(storage)
-    takedown = forgotten.add(storage, removal.blocked, removal.images, removal.held)
+    reread = removal.held | removal.held_contents
+    takedown = forgotten.add(storage, removal.blocked, removal.images, reread)
     if removal.images:
         print(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
 

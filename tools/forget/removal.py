@@ -13,6 +13,7 @@ from itertools import product
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.plain_text import one_line
 from nextscale.infra.schema import LEFT_OUT, REPEATED_KEY, Content, sample_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
@@ -82,6 +83,7 @@ class Removal:
     blocked: frozenset[str] = frozenset()  # The new entries of the takedown list.
     images: frozenset[str] = frozenset()  # The texts of each `RemovedImage` for that list.
     held: frozenset[str] = frozenset()  # The ids of the samples that may show a removed image.
+    held_contents: frozenset[str] = frozenset()  # The content hashes of these samples.
     logs: frozenset[str] = frozenset()  # The folders in which trainings may have logged images.
     unreadable: frozenset[str] = frozenset()  # The sources whose images could not be compared.
     # The user must know about these samples, which are named as in `_name_samples`:
@@ -89,7 +91,7 @@ class Removal:
     changed: frozenset[str] = frozenset()  # They are included because of their earlier values.
     ambiguous: frozenset[str] = frozenset()  # They are included by a key of several sources.
     related: frozenset[str] = frozenset()  # They are similar or share a file, and are not included.
-    uncertain: frozenset[str] = frozenset()  # They are `held`.
+    uncertain: frozenset[str] = frozenset()  # They are `held`, and named by `_name_held`.
     returning: frozenset[str] = frozenset()  # They are included, but the next run adds them again.
     unread: frozenset[str] = frozenset()  # They are included, but no run has scored them.
 
@@ -195,8 +197,9 @@ def select_samples(
             blocked=_list_entries(stored, reach, chosen).union(lookalikes),
             images=frozenset(map(str, images)),
             held=held,
+            held_contents=_list_whole_contents(stored, held),
             unreadable=frozenset(() if keep_copies else search.unreadable),
-            uncertain=_name_samples(stored, held, "true"),
+            uncertain=_name_held(stored, held if with_copies else frozenset()),
             identical=_name_samples(stored, samples - requested),
             changed=_name_samples(stored, (matches.changed - named.samples) | replaced),
             ambiguous=_name_samples(stored, named.ambiguous),
@@ -440,6 +443,22 @@ def _name_samples(
         f"FROM stored_samples WHERE sample_id IN (FROM ids) AND {condition} GROUP BY sample_id"
     )
     return stored.select(sql, ids=ids)
+
+
+def _name_held(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
+    """Return names that contain the keys by which overrides and ``--ids`` select some samples."""
+    if not ids:
+        return frozenset()
+    sql = (
+        "SELECT arg_max(format('`{}` of source `{}`', key, source), _is_current) "
+        "FROM stored_samples WHERE sample_id IN (FROM ids) GROUP BY sample_id"
+    )
+    return frozenset(map(one_line, stored.select(sql, ids=ids)))
+
+
+def _list_whole_contents(stored: Stored, ids: frozenset[str]) -> frozenset[str]:
+    holdings = (item for known in find_contents(stored, ids).values() for item in known)
+    return frozenset(item.content.content_hash for item in holdings if item.is_whole)
 
 
 def _drop_common_keys(keys: frozenset[str]) -> frozenset[str]:

@@ -26,6 +26,8 @@ def describe_values(row: dict[str, Any]) -> Iterator[tuple[str, str]]:
         if name == "variants":
             for variant in value or ():
                 yield "variant", _describe_variant(variant)
+        elif name == "error" and value:  # Its message ends with the fix.
+            yield name, one_line(f"{value['type']} in {value['stage']}: {value['message']}")
         elif value is not None and name != "sample_id":
             yield name, _shorten(value)
 

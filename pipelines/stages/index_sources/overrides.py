@@ -57,6 +57,10 @@ from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run
+from nextscale.pipelines.stages.index_sources.outdated_keeps import (
+    OUTDATED_KEEP,
+    find_outdated_keeps,
+)
 from nextscale.pipelines.stages.index_sources.override_file import (
     Line,
     Override,
@@ -171,7 +175,9 @@ class Overrides:
         """A digest of all that `resolved` depends on. A key must be unique among all sources."""
         parts = (part for record in self.samples for part in record.parts)
         versions = (f"{part.origin} {part.version}" for part in parts)
-        return digest(repr(self.labels), repr(self.lines), *versions)
+        num_held = forgotten.count_all_rereads(self.recipe.storage)  # It may outdate a `keep`.
+        held = [f"{num_held} held"] if num_held and (self.labels or self.lines) else []
+        return digest(repr(self.labels), repr(self.lines), *versions, *held)
 
     @cached_property
     def resolved(self) -> Resolved:
@@ -196,6 +202,20 @@ class Overrides:
             overrides[match] = Override(line.override.keep, caption)
             if earlier.keep != line.override.keep or earlier.caption not in (None, caption):
                 problems.append((index, "has another override, which this line replaces"))
+
+        named_ids = {name: found[0].sample_id for name, found in matches.items() if len(found) == 1}
+        kept_ids = {name: id_ for name, id_ in named_ids.items() if is_kept[name]}
+        held = find_outdated_keeps(self.recipe, self.samples, kept_ids)
+        overrides = {
+            match: override
+            for match, override in overrides.items()
+            if not (override.keep and match.sample_id in held)
+        }
+        problems += (
+            (index, OUTDATED_KEEP)
+            for index, line in enumerate(self.lines)
+            if kept_ids.get(line.sample) in held
+        )
 
         # The row of a forgotten sample stays anonymous, although the file may still name its id.
         forgotten_ids = forgotten.find(storage, {*self.labels, *(m.sample_id for m in overrides)})

@@ -98,6 +98,43 @@ def test_later_lookalikes_of_a_removed_image_are_held_until_a_person_keeps_them(
     command("curate", recipe)
     assert read_reasons() == {"later/0.jpg": "uncertain_copy"}
 
+    save("pool/later/1.jpg", draw_meme(0), scale=0.7)  # A copy takes the name of a kept file.
+    command("curate", recipe)
+    assert set(read_reasons()) == {"later/0.jpg", "later/1.jpg"}
+    Path("pool/later/1.jpg").rename("pool/later/moved.jpg")
+    command("curate", recipe)
+    assert set(read_reasons()) == {"later/0.jpg", "later/moved.jpg"}
+
+
+def test_only_a_keep_after_a_takedown_admits_what_it_holds():
+    save_all("pool", draw_pattern, range(2))
+    save("pool/bright.png", draw_pattern(0).point(lambda level: level + 15))
+    recipe = save_recipe("pool", overrides="overrides.csv", max_lost=1)
+
+    def curate(overrides):
+        Path("overrides.csv").write_text(overrides)
+        command("curate", recipe)
+        return read_reasons()
+
+    correction = "bright.png,keep,A better caption.\n"
+    assert curate(correction) == {}
+    assert "a takedown would stop" in command("forget", recipe, *FIRST, "--dry-run")
+    assert "holds `bright.png` of" in command("forget", recipe, *FIRST, "--with-copies")
+    assert curate(correction) == {"bright.png": "uncertain_copy"}
+    assert "remove the override" in command("curate", recipe)
+    assert curate("") == {"bright.png": "uncertain_copy"}
+    assert curate(correction) == {}
+
+
+def test_reports_describe_what_a_drop_holds():
+    save_all("pool", draw_pattern, range(2))
+    save("pool/bright.png", draw_pattern(0).point(lambda level: level + 15))
+    Path("overrides.csv").write_text("0.png,drop\n")
+    recipe = save_recipe("pool", overrides="overrides.csv")
+    command("curate", recipe)
+    assert "may show a dropped image" in command("explain", recipe, "bright.png")
+    assert "have changed" not in command("stats", recipe)
+
 
 @pytest.mark.parametrize(("draw", "is_deleted"), [(draw_meme, True), (draw_invoice, False)])
 def test_a_takedown_keeps_lookalikes_also_when_their_files_are_recompressed(draw, is_deleted):
@@ -122,7 +159,9 @@ def test_a_takedown_holds_an_uncertain_copy_and_does_not_delete_it():
     recipe = save_recipe("pool", overrides="overrides.csv", **PACKED)
     command("pack", recipe, "--tag", "v1")
     assert "pool/9.png" in command("forget", recipe, *FIRST, status=2)
-    assert "holds pool/9.png" in command("forget", recipe, *FIRST, "--with-copies", "--verify")
+    assert "holds `9.png` of source `pool`" in command(
+        "forget", recipe, *FIRST, "--with-copies", "--verify"
+    )
     assert packed_numbers("pool-64") == {1, 2}
     command("export", f"{recipe}@v1", "--format", "folder", "--output", "export")
     assert exported_texts() == ["The image 1", "The image 2"]
