@@ -40,6 +40,7 @@ class State:
     # These samples are only out because of others. A duplicate has the id of its ``original``.
     outranked: tuple[str, ...] = ()
     waived: str = NO_IDS  # These are already displaced, and only kept because packs have them.
+    erased: str = ""  # These rows stand for the samples that takedowns have since erased from it.
     contents: str = ""  # It has a ``value`` that identifies what each sample contains.
     captions: str = ""  # It has each sample's caption as its ``value``.
 
@@ -105,6 +106,15 @@ def compare(
     if con.execute("FROM fates WHERE was_kept LIMIT 1").fetchall():
         _add_reasons(con, after)
         _find_displaced(con, before, after, has_new_rules=has_new_rules)
+
+    if before.erased:
+        erased = f"({union([before.erased])}) EXCEPT ({union([after.erased or NO_IDS])})"
+        con.execute(f"DELETE FROM fates WHERE sample_id IN ({erased})")
+        con.execute(f"""
+            INSERT INTO fates BY NAME
+            SELECT sample_id, false AS was_kept, false AS is_kept, '{Fate.WITHDRAWN}' AS fate
+            FROM ({erased}) WHERE {condition}
+        """)
 
     both_kept = f"({union([before.kept])}) INTERSECT ({union([after.kept])})"
     for fate, old, new, among in (

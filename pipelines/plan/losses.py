@@ -153,6 +153,8 @@ def open_dataset(storage: Storage, dataset: str) -> State | None:
             query for item in deciding for query in select_outranked(storage, item, {})
         ),
         waived=f"{results} WHERE reason = '{WAIVED}'",
+        # Unlike the tombstones of runs, those that a takedown writes into a tag have this rule.
+        erased=f"{results} WHERE list_contains(failed_rules, '{FORGOTTEN}')",
         contents=f"""
             SELECT sample_id, list_sort(list((content_hash, start_s, end_s))) AS value
             FROM ({contents_sql(storage, joined)})

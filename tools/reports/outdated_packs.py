@@ -3,11 +3,12 @@
 import shlex
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, is_computed_from, load_record, run_of
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.plan import losses
@@ -15,6 +16,14 @@ from nextscale.pipelines.plan.changes import REMOVE
 from nextscale.pipelines.plan.fates import Fate, State, compare, union
 
 _LEFT = (Fate.DELETED, Fate.REJECTED, Fate.DISPLACED, Fate.WITHDRAWN)
+
+
+class Outdated(NamedTuple):
+    """Why packs are outdated, and the arguments of the `nextscale pack` that updates them."""
+
+    reason: str
+    mixture: str  # The file of the mixture that writes them, or "" for the reader's own recipe.
+    overrides: tuple[str, ...]
 
 
 def describe_outdated(storage: Storage, dataset: str, packs: TableRecord) -> str:
@@ -27,16 +36,33 @@ def describe_outdated(storage: Storage, dataset: str, packs: TableRecord) -> str
     return "the documents have changed since" * _has_other_documents(storage, dataset, packs)
 
 
-def update_command(storage: Storage, packs: TableRecord, own_table: str = "") -> str:
-    """Return the command that updates packs. ``own_table`` are those of the dataset's own level."""
+def find_outdated(
+    storage: Storage, packs: TableRecord, own_table: str = "", dataset: str = ""
+) -> Outdated | None:
+    """Return why packs are outdated and what updates them, or None if they are up to date.
+
+    Args:
+        storage: The workspace.
+        packs: The packs of a dataset or of a mixture.
+        own_table: The packs that the reader's recipe writes without overrides.
+        dataset: The only dataset to look at. Default: all in the packs.
+    """
+    tables = filter(Tables.DECISIONS.includes, packs.inputs)
+    datasets = [parse_table(table).name for table in tables]
+    if dataset or len(datasets) == 1:
+        reason = describe_outdated(storage, dataset or datasets[0], packs)
+    else:
+        reasons = {name: describe_outdated(storage, name, packs) for name in datasets}
+        reason = "; ".join(f"of dataset {name}, {text}" for name, text in reasons.items() if text)
+    if not reason:
+        return None
+
     run = run_of(storage, packs) or {}
-    arguments = ["nextscale", "pack", run.get("recipe") or "RECIPE"]
-    is_mixture = Tables.DECISIONS.of(run.get("dataset", "")) not in packs.inputs
-    if not is_mixture:
-        if packs.table.removesuffix(VALIDATION_SUFFIX) != own_table:
-            arguments.append(f"documents.level={packs.metadata['level']}")
-        arguments.append(REMOVE)
-    return shlex.join(arguments)
+    is_own = packs.table.removesuffix(VALIDATION_SUFFIX) == own_table
+    if run.get("dataset", datasets[0]) not in datasets:
+        return Outdated(reason, "" if is_own else shlex.quote(run["recipe"]), ())
+    level = () if is_own else (f"documents.level={packs.metadata['level']}",)
+    return Outdated(reason, "", (*level, REMOVE))
 
 
 def _describe_samples(storage: Storage, dataset: str, packs: TableRecord) -> str:

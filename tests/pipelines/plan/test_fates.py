@@ -2,14 +2,13 @@
 
 import json
 import re
-import shlex
 from pathlib import Path
 
 import pytest
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
-from nextscale.tools.reports.outdated_packs import describe_outdated, update_command
+from nextscale.tools.reports.outdated_packs import describe_outdated, find_outdated
 from tests.pipelines.projects import COPY_RULE, command, save_image, save_recipe, save_rows
 
 MOSAIC = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "pack": {}}
@@ -136,7 +135,8 @@ def test_since_and_the_report_name_each_fate_and_its_advice_updates_the_packs():
             "it has 3 samples that the dataset no longer keeps and 2 replaced samples and "
             "3 recaptioned samples, and the dataset has gained 1 sample"
         )
-        command(*shlex.split(update_command(storage, load_record(storage, table)))[1:])
+        outdated = find_outdated(storage, load_record(storage, table), "packs/pool-128")
+        command("pack", outdated.mixture or recipe, *outdated.overrides)
         assert not describe_packs(table, "pool")
 
 
