@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record, save_record
 from nextscale.pipelines.decisions.decide import OWN_FINGERPRINT
 from nextscale.pipelines.decisions.settings import Selection
+from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import DryRun
 from nextscale.pipelines.engine.table import (
     TableAction,
@@ -24,6 +24,7 @@ from nextscale.pipelines.engine.table import (
     stored,
 )
 from nextscale.pipelines.mixtures.chat_tokens import chat_phases
+from nextscale.pipelines.mixtures.extents import Extent, start_extents
 from nextscale.pipelines.mixtures.needed import select_needed
 from nextscale.pipelines.mixtures.recipe import Mixture, MixtureComponent, load_dataset_recipe
 from nextscale.pipelines.mixtures.removals import count_removals
@@ -51,7 +52,7 @@ from nextscale.pipelines.stages.extract_codes.calibrate_tokenizer import (
 )
 from nextscale.pipelines.stages.filter_and_resample import is_complete
 from nextscale.pipelines.stages.pack.pack import finish_packs
-from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError, first_fraction
+from nextscale.pipelines.stages.pack.prefixes import ShortPrefixError
 from nextscale.pipelines.stages.pack.spec import PackComponent, Prefix
 from nextscale.pipelines.stages.pack.write_packs import PackTable
 from nextscale.pipelines.summary.rejections import count_documents, describe_skew, has_kept_samples
@@ -61,6 +62,13 @@ logger = logging.getLogger(__name__)
 
 Documents = dict[str, TableRecord]
 """The documents from which each table of tokens is computed, by its `Recipe.tokens_name`."""
+
+
+class Datasets(NamedTuple):
+    """The datasets of a mixture at their levels, by `Recipe.tokens_name`."""
+
+    documents: Documents
+    phases: dict[str, Phase]  # They would build all documents of the datasets that may lack some.
 
 
 class MixResult(NamedTuple):
@@ -75,11 +83,11 @@ class MixResult(NamedTuple):
 
 def curate_datasets(
     mixture: Mixture, recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe], *, yes: bool
-) -> Documents:
+) -> Datasets:
     """Run the DAG of each component's dataset up to its tokens. ``yes`` is as for `run`.
 
-    If a `where` or a budget may leave documents out, none are added yet. The ``later_recipes`` are
-    not packed. They are only curated, to find their held-out samples.
+    If a `where` or the shares may leave documents out, none are added yet. The ``later_recipes``
+    are not packed. They are only curated, to find their held-out samples.
 
     Raises:
         ConfigError: A component's dataset has no documents.
@@ -88,11 +96,10 @@ def curate_datasets(
         run(recipe, "curate", yes=yes)
     datasets = distinct_datasets(recipes)
     _calibrate_on_all(datasets, yes=yes)
-    documents: Documents = {}
+    curated = Datasets({}, {})
     for recipe in datasets:
         is_selective = may_lack_documents(mixture, recipes, recipe)
-        selections = list_selections(mixture, recipes, recipe.dataset)
-        documents |= _tokenize(recipe, () if is_selective else None, selections, yes=yes)
+        _tokenize(mixture, recipes, recipe, () if is_selective else None, curated, yes=yes)
         is_empty = not (has_kept_samples(recipe) if is_selective else count_documents(recipe))
         if is_empty or not is_selective:  # The others get their summary with their documents.
             log_kept_samples(recipe)
@@ -101,7 +108,7 @@ def curate_datasets(
                 f"dataset {recipe.dataset} has no documents: apply the fix above, or remove its "
                 "component"
             )
-    return documents
+    return curated
 
 
 def select_components(
@@ -124,7 +131,7 @@ def select_components(
 def tokenize_and_pack(
     mixture: Mixture,
     recipes: Mapping[str, Recipe],
-    documents: Documents,
+    datasets: Datasets,
     select: Callable[[Documents], list[PackComponent]],
     *,
     yes: bool,
@@ -134,42 +141,65 @@ def tokenize_and_pack(
     Args:
         mixture: The mixture.
         recipes: The recipe of each component that has one.
-        documents: The result of `curate_datasets`.
+        datasets: The result of `curate_datasets`. It is updated in place.
         select: Returns the components, with the tokens that exist for these documents.
         yes: As for `run`.
     """
-    components = select(documents)
     names = _selective_components(mixture, recipes)
-    stored_fractions = load_fractions(mixture)
-    if not names or (not stored_fractions and _has_packs(mixture, components, recipes)):
-        return _pack(mixture, components, recipes, yes=yes)
 
-    fractions = _first_fractions(mixture, components, names)
-    if _has_packs(mixture, with_prefixes(mixture, components, stored_fractions), recipes):
-        fractions = stored_fractions  # One pass shows whether these prefixes have new documents.
+    def tokenize(
+        components: list[PackComponent], extended: Iterable[str], fractions: Mapping[str, float]
+    ) -> list[PackComponent]:
+        """Tokenize the prefixes of the ``extended`` components, and select all components again."""
+        prefixed = [item for item in with_prefixes(mixture, components, fractions) if item.prefix]
+        for recipe in distinct_datasets({name: recipes[name] for name in extended}):
+            needing = [c for c in prefixed if recipes[c.name].tokens_name == recipe.tokens_name]
+            _tokenize(mixture, recipes, recipe, needing, datasets, yes=yes)
+        return select(datasets.documents)
+
+    def pack_prefixes(components: list[PackComponent]) -> MixResult:
+        stored = {name: size for name, size in load_fractions(mixture).items() if name in names}
+        if _has_packs(mixture, with_prefixes(mixture, components, stored), recipes):
+            # One pass shows whether the stored prefixes have new documents.
+            components = tokenize(components, stored, stored) if stored else components
+            prefixed = with_prefixes(mixture, components, stored)
+            if not stored or _has_packs(mixture, prefixed, recipes):
+                return _pack(mixture, prefixed, recipes, yes=yes)
+
+        phases = {name: datasets.phases[recipes[name].tokens_name] for name in names}
+        texts = [name for name in names if not recipes[name].has_images]
+        extents = start_extents(mixture, components, phases, texts)
+        extended = names
+        while True:
+            fractions = {name: extent.fraction for name, extent in extents.items()}
+            components = tokenize(components, extended, fractions)
+            prefixed = _with_coverage(with_prefixes(mixture, components, fractions), extents)
+            try:
+                return _pack(mixture, prefixed, recipes, yes=yes)
+            except ShortPrefixError as error:
+                extended = list(error.factors)
+                extents |= {name: extents[name].extend(error.factors[name]) for name in extended}
+
+    components = select(datasets.documents)
+    if not names:
+        return _pack(mixture, components, recipes, yes=yes)
     selective = distinct_datasets({name: recipes[name] for name in names})
-    while True:
-        extended = {recipes[name].tokens_name: recipes[name] for name in names}
-        for tokens_name, recipe in extended.items():
-            needing = [
-                component
-                for component in with_prefixes(mixture, components, fractions)
-                if component.prefix and recipes[component.name].tokens_name == tokens_name
-            ]
-            selections = list_selections(mixture, recipes, recipe.dataset)
-            documents = documents | _tokenize(recipe, needing, selections, yes=yes)
-        components = select(documents)
-        try:
-            result = _pack(mixture, with_prefixes(mixture, components, fractions), recipes, yes=yes)
-        except ShortPrefixError as error:
-            fractions |= error.fractions
-            names = list(error.fractions)
-        except ConfigError:
-            _summarize(selective, documents)  # It may explain why documents are missing.
-            raise
-        else:
-            _summarize(selective, documents)
-            return result
+    try:
+        result = pack_prefixes(components)
+    except ConfigError:
+        _summarize(selective, datasets.documents)  # It may explain why documents are missing.
+        raise
+    _summarize(selective, datasets.documents)
+    return result
+
+
+def _with_coverage(
+    components: Sequence[PackComponent], extents: Mapping[str, Extent]
+) -> list[PackComponent]:
+    return [
+        replace(item, coverage=extents[item.name].coverage) if item.name in extents else item
+        for item in components
+    ]
 
 
 def _summarize(recipes: Iterable[Recipe], documents: Documents) -> None:
@@ -180,17 +210,29 @@ def _summarize(recipes: Iterable[Recipe], documents: Documents) -> None:
 
 
 def _tokenize(
+    mixture: Mixture,
+    recipes: Mapping[str, Recipe],
     recipe: Recipe,
     components: Sequence[PackComponent] | None,
-    selections: Sequence[Selection],
+    datasets: Datasets,
     *,
     yes: bool,
-) -> Documents:
-    """Update a dataset up to its tokens, as far as the ``components`` need them, or else fully."""
-    select = None if components is None else partial(select_needed, recipe, components=components)
+) -> None:
+    """Update a dataset up to its tokens, as far as the ``components`` need them, or else fully.
+
+    ``recipe`` is one of the ``recipes``, and its entries in ``datasets`` are replaced.
+    """
+
+    def select(phase: Phase) -> Phase:
+        if components is None:
+            return phase
+        datasets.phases[recipe.tokens_name] = phase
+        return select_needed(recipe, phase, components)
+
+    selections = list_selections(mixture, recipes, recipe.dataset)
     steps = select_steps(recipe, "tokenize")
     tables = update_recipe(recipe, steps, yes=yes, selections=selections, select_documents=select)
-    return {recipe.tokens_name: tables[Tables.DOCUMENTS.of(recipe.dataset)]}
+    datasets.documents[recipe.tokens_name] = tables[Tables.DOCUMENTS.of(recipe.dataset)]
 
 
 def describe_selection(
@@ -223,29 +265,13 @@ def may_lack_documents(mixture: Mixture, recipes: Mapping[str, Recipe], recipe: 
 
 def _selective_components(mixture: Mixture, recipes: Mapping[str, Recipe]) -> list[str]:
     """Return the names of the components whose tokens may lack some documents."""
-    with_recipe = [component for component in mixture.components if component.name in recipes]
-    complete = {
-        recipes[component.name].tokens_name
-        for component in with_recipe
-        if mixture.num_tokens is None
-        and not describe_selection(mixture, component, recipes[component.name])
-    }
-    return [item.name for item in with_recipe if recipes[item.name].tokens_name not in complete]
-
-
-def _first_fractions(
-    mixture: Mixture, components: Sequence[PackComponent], names: Sequence[str]
-) -> dict[str, float]:
-    """Return the prefix with which each of the named components starts."""
-    fractions = dict.fromkeys(names, 1.0)
-    total_share = sum(component.share for component in components)
-    for component in components:
-        if mixture.num_tokens is not None and component.name in names:
-            num_tokens = mixture.num_tokens * component.share / total_share
-            num_samples = component.decisions[0].num_rows
-            token_cap = mixture.packing.token_cap
-            fractions[component.name] = first_fraction(num_tokens, num_samples, token_cap)
-    return fractions
+    takes_all = len(mixture.components) == 1 and mixture.num_tokens is None
+    return [
+        component.name
+        for component in mixture.components
+        if component.name in recipes
+        and (not takes_all or describe_selection(mixture, component, recipes[component.name]))
+    ]
 
 
 def load_fractions(mixture: Mixture) -> dict[str, float]:

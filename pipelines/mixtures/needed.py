@@ -143,13 +143,18 @@ def _read_doc_ids(storage: Storage, paths: tuple[str, ...]) -> pa.Array:
 
 def _may_pack(storage: Storage, component: PackComponent, rows: pa.Table) -> NDArray[np.bool_]:
     """Return which rows of the input may end in a component's training or validation packs."""
-    sample_ids = _list_sample_ids(rows)
-    is_used = count_repeats(storage, component, rows["doc_id"], sample_ids) > 0
+    is_used = count_uses(storage, component, rows) > 0
     if component.held_out:
-        is_used |= count_repeats(storage, component.validation, rows["doc_id"], sample_ids) > 0
-    if component.tasks and "task" in rows.column_names:
-        is_used &= pc.is_in(rows["task"], pa.array(component.tasks)).to_numpy()
+        is_used |= count_uses(storage, component.validation, rows) > 0
     return is_used
+
+
+def count_uses(storage: Storage, component: PackComponent, rows: pa.Table) -> NDArray[np.int64]:
+    """Return how often a component may pack each row of the documents' input in one epoch."""
+    repeats = count_repeats(storage, component, rows["doc_id"], _list_sample_ids(rows))
+    if component.tasks and "task" in rows.column_names:
+        repeats *= pc.is_in(rows["task"], pa.array(component.tasks)).to_numpy()
+    return repeats
 
 
 def _list_sample_ids(rows: pa.Table) -> pa.ChunkedArray:

@@ -10,6 +10,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import TASKS, digest
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.names import MIXTURE_PREFIX, VALIDATION_SUFFIX, Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import TRAINED
@@ -42,7 +43,7 @@ class MixtureComponent:
     tokens: str | None = None
     # Weight of this component. Its fraction of the tokens is the weight over the sum of weights.
     share: float
-    # Image resolution, such as 512. With null, that of the recipe is used. Components may differ.
+    # Image resolution, such as 512. With null, that of the mixture or else of the recipe is used.
     level: int | None = None
     # SQL condition that selects samples, over the columns that the recipe's rules can use. With
     # null, all kept samples are included.
@@ -93,7 +94,8 @@ class MixtureComponent:
 class Exclusion:
     """Earlier packs or a training run, whose documents a mixture leaves out."""
 
-    packs: str | None = None  # Name of packs in the workspace, such as an earlier mixture.
+    # Name of packs in the workspace, such as an earlier mixture. It may end with a tag: `first@v1`.
+    packs: str | None = None
     # A run of `nextscale train`: its output folder, or its name in the view `training_runs`. Only
     # the documents that the run or its earlier stages have read are left out.
     run: PathOrName | None = None
@@ -122,8 +124,13 @@ class Mixture(PackOptions):
     # Recipes of datasets that only later training stages use. The mixture curates them, too, and
     # excludes the files of their held-out samples from its training packs.
     later_recipes: tuple[str, ...] = ()
+    # Image resolution of all components that have images and no `level` of their own. It overrides
+    # the levels of their recipes.
+    level: int | None = None
     # The visual tokenizer for all components. It overrides the tokenizers of their recipes.
     tokenizer: NamedTokenizer | None = None
+    # Prices of resources, for the cost of a run. They override the `prices` of the datasets.
+    prices: Prices | None = None
     # A run stops before the packs lose a larger fraction of their samples. Default: 0.25. It
     # overrides the `max_lost` of the components' recipes.
     max_lost: float | None = None
@@ -138,7 +145,7 @@ class Mixture(PackOptions):
         if not self.components:
             raise ConfigError("components is empty: list at least one")
         check_unique("component", (component.name for component in self.components))
-        check_range(self, ("num_tokens",), 1)
+        check_range(self, ("num_tokens", "level"), 1)
         check_range(self, ("max_lost", "max_failed"), 0, 1)
         if self.cost_model == TRAINED:
             raise ConfigError(
@@ -165,8 +172,8 @@ class Mixture(PackOptions):
     @property
     def overrides(self) -> dict[str, Any]:
         """The changes to the recipes of all its datasets."""
-        limits = {"max_lost": self.max_lost, "max_failed": self.max_failed}
-        return _UNUSED | {name: limit for name, limit in limits.items() if limit is not None}
+        shared = {name: getattr(self, name) for name in ("max_lost", "max_failed", "prices")}
+        return _UNUSED | {name: value for name, value in shared.items() if value is not None}
 
     @property
     def packs_table(self) -> str:
@@ -249,8 +256,9 @@ def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: P
         changes["tokenizer"] = mixture.tokenizer
 
     recipe_level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
-    if component.level in (None, recipe_level):
+    level = mixture.level if component.level is None else component.level
+    if is_text_only or level in (None, recipe_level):
         return _read_dataset(mixture, path, changes)
-    changes["documents.level"] = component.level
-    changes["tokenize.operator.level"] = component.level
+    changes["documents.level"] = level
+    changes["tokenize.operator.level"] = level
     return _read_dataset(mixture, path, changes, own_level=recipe.level)

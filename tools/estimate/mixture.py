@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from nextscale.infra.errors import ConfigError, prefix_errors
+from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.mixtures.checks import load_recipes
 from nextscale.pipelines.mixtures.components import distinct_datasets
@@ -69,11 +70,14 @@ def estimate_mixture(
 
     yield f"mixture {mixture.name}, with shared tables counted once"
     yield from _total_lines(list(counted.values()))
-    if price.any():
+    unpriced = [recipe.dataset for recipe in recipes if recipe.prices == Prices()]
+    if price.any() and unpriced:
+        yield f"price: unknown, because {unpriced[0]} has no `prices`: add them to the mixture"
+    elif price.any():
         yield f"price: {format_range(price, NO_UNIT)}"
     yield (
-        "note: this covers the tokens of all kept samples, but not the packs. With `where`, `top` "
-        "or `num_tokens`, fewer documents are built and tokenized"
+        "note: this covers the tokens of all kept samples, but not the packs. A run only builds "
+        "and tokenizes the documents that it packs"
     )
 
 

@@ -33,7 +33,12 @@ from nextscale.pipelines.stages.pack.blocks import split_blocks
 from nextscale.pipelines.stages.pack.manifest import Epoch, Limits, Manifest, take_tokens
 from nextscale.pipelines.stages.pack.noise_variants import check_metadata
 from nextscale.pipelines.stages.pack.packed_versions import find_new
-from nextscale.pipelines.stages.pack.prefixes import EMPTY_GROWTH, ShortPrefixError, require_enough
+from nextscale.pipelines.stages.pack.prefixes import (
+    ShortPrefixError,
+    as_limits,
+    estimate_quotas,
+    require_enough,
+)
 from nextscale.pipelines.stages.pack.spec import PackPhase
 from nextscale.pipelines.stages.pack.used_documents import find_unused
 
@@ -95,7 +100,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         if earlier is not None and not selected[-1]:
             return {"plan": [], "num_packs": 0}
         if component.fraction < 1 and not selected[-1]:
-            raise ShortPrefixError({component.name: min(1.0, EMPTY_GROWTH * component.fraction)})
+            raise ShortPrefixError({component.name: math.inf})
         block_totals = [total for _, total in blocks]
         totals.append(selection.add_up(component, block_totals, has_exclude=bool(phase.exclude)))
 
@@ -119,7 +124,8 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
 
     # The size of a component's first epoch shows how many epochs it needs.
     first_epochs = [write_epoch(number, 0) for number in range(len(components))]
-    require_enough(phase, [(epoch.num_rows, epoch.num_tokens) for epoch in first_epochs])
+    found = [epoch.num_tokens for epoch in first_epochs]
+    require_enough(phase, found, estimate_quotas(phase, found))
     # When appending, it is not an error if none of the new documents fits into a pack.
     if earlier is not None and not first_epochs[0].num_rows:
         reasons = Counter[str]()
@@ -134,7 +140,8 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
 
     # Later epochs drop different prompts than the first, so they may have slightly fewer tokens.
     available = [sum(epoch.num_tokens for epoch in component_epochs) for component_epochs in epochs]
-    num_tokens = _count_tokens(phase, available)
+    num_tokens = _count_tokens(phase, as_limits(phase, available))
+    require_enough(phase, found, num_tokens)
     fractions = [count / sum(num_tokens) for count in num_tokens]
 
     def blend_components() -> Iterator[pa.Table]:
@@ -235,7 +242,8 @@ def _count_epochs(phase: PackPhase, first_epochs: Sequence[Epoch]) -> list[int]:
         for component, epoch in zip(phase.components, first_epochs, strict=True)
     ]
     weights = [component.share for component in phase.components]
-    num_tokens = quotas(weights, available, phase.num_tokens)
+    num_tokens = quotas(weights, as_limits(phase, available), phase.num_tokens)
+    require_enough(phase, [epoch.num_tokens for epoch in first_epochs], num_tokens)
     for component, count, limit in zip(phase.components, num_tokens, available, strict=True):
         if count > limit:
             raise ConfigError(
@@ -332,8 +340,8 @@ def _metadata(
         num_tokens = int(summary.tokens[number])
         num_documents = int(summary.num_documents[number])
         # These are estimates if only a prefix of the documents has tokens.
-        all_tokens = round(epoch.num_tokens / component.fraction)
-        all_documents = round(epoch.num_rows / component.fraction)
+        all_tokens = round(epoch.num_tokens / component.coverage)
+        all_documents = round(epoch.num_rows / component.coverage)
         components.append(
             {
                 "name": component.name,

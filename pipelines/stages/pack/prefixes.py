@@ -1,12 +1,12 @@
 """Find how much of its shuffled documents a component needs, without tokenizing the others.
 
-The order of a component's documents only depends on their ids. A budget of tokens takes them from
-the start, so it needs a *prefix* of this order. A mixture begins with a short prefix, and extends
-it until the planner finds enough tokens in it. The packs have the same documents as with all
-tokens.
+The order of a component's documents only depends on their ids. Its share takes them from the start,
+so it needs a *prefix* of this order. A mixture begins with a short prefix, and extends it until the
+planner finds enough tokens in it. The packs have the same documents as with all tokens.
 """
 
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -22,48 +22,45 @@ from nextscale.pipelines.stages.pack.blocks import Block, split_blocks
 from nextscale.pipelines.stages.pack.selection import read_repeats
 from nextscale.pipelines.stages.pack.spec import PackComponent, PackPhase
 
-MIN_SAMPLES = 16  # The first prefix has about this many, because each extension takes seconds.
-SURPLUS = 1.02  # A slightly longer prefix is cheaper than one more extension of a large table.
-EMPTY_GROWTH = 4  # A prefix without documents grows by this factor.
-
 
 class ShortPrefixError(Exception):
     """Some components need a longer prefix to fill their share."""
 
-    def __init__(self, fractions: dict[str, float]) -> None:
-        self.fractions = fractions  # The fraction to try next, by the name of the component.
+    def __init__(self, factors: dict[str, float]) -> None:
+        # For each of their names, this is the ratio of the needed tokens to those in the prefix.
+        self.factors = factors
 
 
-def first_fraction(num_tokens: float, num_samples: int, tokens_per_pack: int) -> float:
-    """Return a prefix that is hardly too long for ``num_tokens``, even if documents fill packs."""
-    return min(1.0, max(num_tokens / tokens_per_pack, MIN_SAMPLES) / max(num_samples, 1))
+def estimate_quotas(phase: PackPhase, found: Sequence[int]) -> list[int]:
+    """Return the tokens that each component should give, if it continues like its prefix.
 
-
-def require_enough(phase: PackPhase, found: Sequence[tuple[int, int]]) -> None:
-    """Raise ShortPrefixError if a component's prefix has too few tokens.
-
-    ``found`` has the numbers of documents and of tokens in the first epoch of each component.
+    ``found`` has the tokens in the first epoch of each component.
     """
-    if phase.num_tokens is None:
-        return
     weights = [component.share for component in phase.components]
-    wanted = quotas(weights, [num_tokens for _, num_tokens in found], phase.num_tokens)
-    fractions = {}
-    for component, quota, (count, num_tokens) in zip(phase.components, wanted, found, strict=True):
-        if component.fraction < 1 and num_tokens <= quota:
-            growth = _choose_growth(count, num_tokens, quota)
-            fractions[component.name] = min(1.0, component.fraction * growth)
-    if fractions:
-        raise ShortPrefixError(fractions)
+    available = [
+        component.max_epochs * math.ceil(num_tokens / component.coverage)
+        for component, num_tokens in zip(phase.components, found, strict=True)
+    ]
+    return quotas(weights, available, phase.num_tokens)
 
 
-def _choose_growth(num_documents: int, num_tokens: int, quota: int) -> float:
-    """Return the factor by which a prefix can grow without becoming much too long."""
-    if not num_documents:
-        return EMPTY_GROWTH
-    num_missing = num_documents * (SURPLUS * quota / num_tokens - 1) + 1
-    # By chance, a short prefix may have two standard deviations fewer documents than the next.
-    return 1 + num_missing / (num_documents + 2 * math.sqrt(num_documents) + 3)
+def require_enough(phase: PackPhase, found: Sequence[int], wanted: Sequence[int]) -> None:
+    """Raise ShortPrefixError if the tokens ``found`` in a prefix are fewer than ``wanted``."""
+    factors = {
+        component.name: quota / num_tokens if num_tokens else math.inf
+        for component, num_tokens, quota in zip(phase.components, found, wanted, strict=True)
+        if component.fraction < 1 and num_tokens < max(quota, 1)
+    }
+    if factors:
+        raise ShortPrefixError(factors)
+
+
+def as_limits(phase: PackPhase, available: Sequence[int]) -> list[int]:
+    """Return the most tokens that each component can give. The end of a prefix is not a limit."""
+    return [
+        num_tokens if component.fraction == 1 else sys.maxsize
+        for component, num_tokens in zip(phase.components, available, strict=True)
+    ]
 
 
 def identify_prefix(storage: Storage, component: PackComponent) -> PackComponent:

@@ -177,13 +177,17 @@ def count_repeats(
         ]
         repeats *= np.array(is_in_subset, bool)
     if component.prefix and component.fraction < 1:
-        document_of_use = np.repeat(np.arange(len(repeats)), repeats)
-        number_of_use = (
-            np.arange(len(document_of_use)) - (np.cumsum(repeats) - repeats)[document_of_use]
-        )
+        document_of_use, number_of_use = list_uses(repeats)
         is_early = component.prefix.contains(doc_ids.take(document_of_use), number_of_use)
         repeats *= np.bincount(document_of_use[is_early], minlength=len(repeats)) > 0
     return repeats
+
+
+def list_uses(repeats: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the index of the document and the number of the repeat for each use of documents."""
+    document_of_use = np.repeat(np.arange(len(repeats)), repeats)
+    first_uses = np.cumsum(repeats) - repeats
+    return document_of_use, np.arange(len(document_of_use)) - first_uses[document_of_use]
 
 
 def create_repeats_table(

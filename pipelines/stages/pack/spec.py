@@ -80,6 +80,8 @@ class PackComponent:
     # If it is set, the tokens may lack the documents that the component does not select.
     prefix: Prefix | None = None
     prefix_version: str = ""  # A digest of the selected documents, from `identify_prefix`.
+    # The fraction of the documents' uses in the prefix. By chance, it differs from `fraction`.
+    coverage: float = 1.0
 
     @property
     def fraction(self) -> float:
@@ -98,6 +100,7 @@ class PackComponent:
             repeats=1,
             max_epochs=1,
             is_validation=True,
+            coverage=1.0,
             prefix=self.prefix and self.prefix._replace(fraction=1.0),
         )
 
