@@ -192,6 +192,29 @@ def write_first_level(storage: Storage, folder: str, rows: pa.Table) -> None:
         storage.write_part(f"{folder}/{INDEX}", rows, PACK_INDEX, "pack")
 
 
+def identify_affected(storage: Storage, folder: str, packs: Collection[int]) -> dict[str, str]:
+    """Return a hash of the present content of each shard that contains one of ``packs``."""
+    files = [INDEX]
+    if not storage.exists(f"{folder}/{INDEX}"):
+        shard_list = parse_shard_list(storage.read(f"{folder}/{SHARD_LIST_FILE}"))
+        files = sorted({shard_list.find(pack)[0] for pack in packs})
+    identities = {}
+    for file in files:
+        index = parse_index_file(storage.read(f"{folder}/{file}")).rows
+        for shard in list_shards(index).to_pylist():
+            numbers = range(shard["pack"], shard["pack"] + shard["num_packs"])
+            if any(number in packs for number in numbers):
+                identities[shard["shard"]] = shard["identity"]
+    return identities
+
+
+def read_shard_index(storage: Storage, folder: str, shard: str) -> pa.Table:
+    """Return the `PACK_INDEX` rows of one shard."""
+    file = INDEX if storage.exists(f"{folder}/{INDEX}") else index_file(shard)
+    index = parse_index_file(storage.read(f"{folder}/{file}")).rows
+    return index.filter(pc.equal(index["shard"], shard))
+
+
 def replace_shards(
     storage: Storage,
     folder: str,

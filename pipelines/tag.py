@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
+from nextscale.infra.sql.catalog_file import CATALOG, write_catalog, write_tag_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, tags
 from nextscale.infra.tables.names import (
@@ -53,36 +53,59 @@ def create_tag(
     """Tag the tables that a run has ``updated``, and all that they were computed from.
 
     ``copies_packs`` gives the tag its own shards, for packs that later runs may edit in place.
-    Raises ConfigError if another command has made the tag or changed a table since the run.
+    Raises ConfigError if another command has made the tag or changed a table since the run. After
+    any error, such as a full disk, the tag does not exist.
     """
-    name, recipes = new_tag
-    recipe = next(iter(recipes))
+    name = new_tag.name
     with leases.use_workspace(storage), leases.hold(storage, f"{TAGS}/{name}", "", lambda _: None):
         forgotten.require_finished(storage)
         tags.check_new_tag(storage, name)
-        _remove_pins(storage, name)
+        _remove_tag(storage, name)  # A run may have been killed while it made this tag.
         created_unix_s = time.time()
         records = _list_records(storage, updated)
-
-        pinned = []
-        for record in records:
-            values = asdict(record)
-            if copies_packs and Tables.PACKS.includes(record.table):
-                with leases.hold(storage, record.table, record.row_spec, lambda _: None):
-                    values = tags.copy_packs(storage, _reload(storage, record), str(created_unix_s))
-            pinned.append(values | {"settings": record.settings})
-        tags.pin_records(storage, pinned, name)
-
-        packs = next((record.table for record in records if _are_training_packs(record)), None)
-        tag = tags.Tag(name, created_unix_s, recipe, _list_datasets(records), packs, recipes)
-        storage.write_json(tags.tag_path(name), asdict(tag))
-        write_tag_catalog(storage, name)
-        write_catalog(storage)
+        copied = [item for item in records if copies_packs and Tables.PACKS.includes(item.table)]
+        try:
+            _write_tag(storage, new_tag, records, copied, created_unix_s)
+        except BaseException:
+            _remove_tag(storage, name)
+            for record in copied:
+                for part in record.parts:
+                    folder = tags.name_copy(part.file.partition("/")[0], str(created_unix_s))
+                    storage.remove(f"{record.table}/{folder}")
+            raise
     logger.info(f"The tag {name} keeps this version: to read it, append @{name} to the recipe")
 
 
-def _remove_pins(storage: Storage, name: str) -> None:
-    """Remove the pins that a run has left which was killed while it made this tag."""
+def _write_tag(
+    storage: Storage,
+    new_tag: NewTag,
+    records: Collection[TableRecord],
+    copied: Collection[TableRecord],
+    created_unix_s: float,
+) -> None:
+    """Write the pins, the description and the catalog of a tag, and copy some of its packs."""
+    name, recipes = new_tag
+    pinned = []
+    for record in records:
+        values = asdict(record)
+        if record in copied:
+            with leases.hold(storage, record.table, record.row_spec, lambda _: None):
+                values = tags.copy_packs(storage, _reload(storage, record), str(created_unix_s))
+        pinned.append(values | {"settings": record.settings})
+    tags.pin_records(storage, pinned, name)
+
+    recipe = next(iter(recipes))
+    packs = next((record.table for record in records if _are_training_packs(record)), None)
+    tag = tags.Tag(name, created_unix_s, recipe, _list_datasets(records), packs, recipes)
+    storage.write_json(tags.tag_path(name), asdict(tag))
+    write_tag_catalog(storage, name)  # Its views read the description.
+    write_catalog(storage)
+
+
+def _remove_tag(storage: Storage, name: str) -> None:
+    """Remove the files and the pins of an incomplete tag, without writing anything."""
+    storage.remove(tags.tag_path(name))
+    storage.remove(f"{TAGS}/{name}/{CATALOG}")
     for table in catalog.table_paths(storage):
         for path, owner in list_pins(storage, table).items():
             if owner == TAG_MARK + name:

@@ -3,7 +3,7 @@
 from nextscale.infra import config
 from nextscale.infra.sql.scope import Scope
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import TAG_MARK, Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.built_in import RECIPE_SUFFIXES, is_recipe, recipe_path, split_tag
 from nextscale.pipelines.recipes.kinds import check_kind
@@ -39,17 +39,20 @@ def find_scope(name: str, overrides: config.Overrides = ()) -> Scope | None:
 def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
     """Return the name of packs and their workspace.
 
-    ``name`` may be the recipe that wrote them, whose own workspace is then the default.
+    ``name`` may be the recipe that wrote them, whose own workspace is then the default. Its
+    tag becomes that of the packs, as in ``photos-256@v1``.
     """
-    if not name.endswith(RECIPE_SUFFIXES):
+    file, tag = split_tag(name)
+    if not file.endswith(RECIPE_SUFFIXES):
         return name, workspace_path(workspace or ".")
     kind = check_kind(name, "dataset", "mixture")
-    tree = config.read(name)
+    tree = read_recipe(name, {"workspace": workspace_path(workspace)} if tag and workspace else ())
     location = workspace_path(workspace or name)
+    suffix = f"{TAG_MARK}{tag}" if tag else ""
     if kind == "mixture":
-        return str(tree["name"]), location
+        return f"{tree['name']}{suffix}", location
 
     # This import is deferred because it loads the operators.
     from nextscale.pipelines.recipes.load import build_recipe
 
-    return build_recipe(tree).tokens_name, location
+    return build_recipe(tree).tokens_name + suffix, location

@@ -232,16 +232,19 @@ class Storage:
             file.write(data)
 
     def copy(self, relative: str, target: str) -> None:
-        """Copy a file. On a disk, both share their bytes, because no file is changed in place."""
+        """Copy a file atomically. On a disk, both share their bytes, which never change."""
         path = self._fenced_path(target)
         if not self.is_local:
             self.fs.cp_file(self.path(relative), path)
             return
         os.makedirs(os.path.dirname(path), exist_ok=True)
+        temporary = f"{path}.tmp-{uuid.uuid4().hex}"
         try:
-            os.link(self.path(relative), path)
+            os.link(self.path(relative), temporary)
         except OSError:  # Mounted buckets have no hard links.
-            self.fs.cp_file(self.path(relative), path)
+            self.fs.cp_file(self.path(relative), temporary)
+        os.replace(temporary, path)
+        Path(temporary).unlink(missing_ok=True)  # It remains if both were links to one file.
 
     @contextmanager
     def writing(self, relative: str) -> Iterator[BinaryIO]:

@@ -24,7 +24,7 @@ from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import layout
 from nextscale.infra.sequence.segments import Segment, add_counts, count
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import TAG_MARK, Tables
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
 from nextscale.packing.cost import cost_terms
 from nextscale.packing.packs import Packs, open_packs, read_pack
@@ -81,7 +81,7 @@ def calibrate_packs(
         raise ConfigError(f"output is {output}: use a name that ends in .json")
 
     table = Tables.PACKS.of(Tables.PACKS.name_in(name))
-    path = workspace.path(table) if workspace.exists(table) else name
+    path = workspace.path(table) if workspace.exists(table.partition(TAG_MARK)[0]) else name
     try:
         packs = open_packs(path)
     except PackError as error:

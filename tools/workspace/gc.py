@@ -11,7 +11,7 @@ from nextscale.infra.sql.catalog_file import CATALOG, write_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases, traces
 from nextscale.infra.tables.migrations.upgrade import upgrade_workspace
-from nextscale.infra.tables.names import TAG_MARK, TAGS
+from nextscale.infra.tables.names import TAG_MARK, TAGS, Trait, has_trait
 from nextscale.infra.tables.pins import list_pins, run_name
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.tags import list_tags, tag_path
@@ -115,13 +115,13 @@ def _collect(
         for path in released:
             traces.remove_trace(storage, run_by_pin[path])  # A trace needs the plan of its packs.
             storage.remove(path)
-        write_catalog(storage)
 
     unused["media"] = list(unused_media(storage, days, now_s))
     unused["summaries"] = list(unused_summaries(storage))
 
     total_bytes = 0
-    for table, files in unused.items():
+    # Removing samples and scores first saves some of their rows, for which a full disk needs room.
+    for table, files in sorted(unused.items(), key=lambda item: _saves_rows(item[0])):
         size_bytes = sum(file.size_bytes for file in files)
         total_bytes += size_bytes
         if files:
@@ -131,6 +131,8 @@ def _collect(
             remove_files(storage, table, files)
     if not is_dry_run:
         remove_former_rows(storage)
+        if released:
+            write_catalog(storage)
     verb = "can be removed" if is_dry_run else "removed"
     yield f"{total_bytes / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
 
@@ -142,6 +144,10 @@ def _collect(
             "kept: replaced packs that a run was trained on. If you will not resume it, "
             f"add --release {shlex.quote(run)}"
         )
+
+
+def _saves_rows(table: str) -> bool:
+    return has_trait(table, Trait.KEEPS_FORMER_ROWS)
 
 
 def _is_tag(owner: str) -> bool:

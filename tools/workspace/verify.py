@@ -17,7 +17,8 @@ from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import TAG_MARK, Tables
+from nextscale.infra.tables.tags import name_packs, select_packs
 from nextscale.packing.choices import choose_texts
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.index import split_by_shard
@@ -32,10 +33,11 @@ from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
-from nextscale.pipelines.engine.table import build_described, load_existing, load_run
+from nextscale.pipelines.engine.table import build_described, load_existing, load_input, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.stages.pack.noise_variants import find_differences
 from nextscale.pipelines.stages.pack.prefixes import identify_prefix
+from nextscale.pipelines.stages.pack.remove_documents import NUM_REMOVED
 from nextscale.pipelines.stages.pack.selection import create_repeats_table, scan_documents
 from nextscale.pipelines.stages.pack.spec import (
     SELECTION,
@@ -133,7 +135,7 @@ def verify_packs(
     """Print the errors of ``packs/<name>`` and return the exit status: 1 if there are any, else 0.
 
     Args:
-        name: The name of the packs, with or without ``packs/``.
+        name: The name of the packs, with or without ``packs/``. It may end with a tag.
         workspace: The workspace's folder or S3 prefix.
         ray_address: The address of a Ray cluster to run on. By default, this machine is used.
         num_cpus: The number of CPUs to use on this machine.
@@ -141,8 +143,9 @@ def verify_packs(
     Raises:
         ConfigError: The packs do not exist, or their inputs have changed since they were written.
     """
-    storage = Storage(workspace)
-    phase = load_phase(storage, name)
+    storage, table = select_packs(Storage(workspace), name)
+    phase = load_phase(storage, table)
+    title = name_packs(storage, table)
     checked: Counter[str] = Counter()
     with lazy_session(ray_address, num_cpus):
         errors = find_errors(storage, phase, checked)
@@ -151,7 +154,7 @@ def verify_packs(
 
     if not shown:
         shards = "1 shard" if checked["shards"] == 1 else f"{checked['shards']:,} shards"
-        print(f"{phase.table}: no errors found")
+        print(f"{title}: no errors found")
         print(f"  the checksums of {checked['packs']:,} packs in {shards} match the index")
         print("  the plan matches the index and the tokens")
         if checked["documents"]:
@@ -160,7 +163,7 @@ def verify_packs(
             print("  the packs were updated in place, so their documents were not compared")
         return 0
 
-    print(f"{phase.table}: {len(shown) + num_hidden:,} errors")
+    print(f"{title}: {len(shown) + num_hidden:,} errors")
     for error in shown:
         print(f"  {error}")
     if num_hidden:
@@ -178,6 +181,9 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
     config = run["config"]
 
     def load_tables(names: Sequence[str]) -> tuple[records.TableRecord, ...]:
+        # A tag may have several versions of a table. Otherwise, only the latest one is up to date.
+        if storage.as_of:
+            return tuple(load_input(storage, record, name) for name in names)
         return tuple(load_existing(storage, name) for name in names)
 
     components = []
@@ -208,10 +214,12 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         tuple(UsedDocuments(*used) for used in config["exclude"]),
     )
     # Packs from which documents were purged, as by a takedown, need not match their inputs.
-    if record.metadata.get("purged"):
+    # Only such a removal changes the inputs of a tag.
+    if record.metadata.get("purged") or storage.as_of:
         return phase
     for used in phase.exclude:
-        earlier = records.load_record(storage, used.name) if used.until_step is None else None
+        is_table = used.until_step is None and TAG_MARK not in used.name
+        earlier = records.load_record(storage, used.name) if is_table else None
         if earlier is not None and earlier.version != used.version:
             raise ConfigError(
                 f"{table} is out of date: it excludes {used.name}, which has changed. Run "
@@ -233,7 +241,7 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
     all other checks pass, because damaged packs cannot be decoded.
     """
     try:
-        packs = open_packs(storage.path(phase.table))
+        packs = open_packs(storage.path(name_packs(storage, phase.table)))
     except PackError as error:
         yield str(error)
         return
@@ -248,7 +256,11 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
     try:
         with databases.borrow(storage) as con:
             has_mixed_versions = create_views(con, storage, phase)
-            for message in compare_plan(con, phase, is_appended=has_mixed_versions):
+            # No run returns the documents that a blocklist or a hold has taken from a tag.
+            record = load_existing(storage, phase.table)
+            may_lack = bool(storage.as_of and record.metadata.get(NUM_REMOVED))
+            messages = compare_plan(con, phase, is_appended=has_mixed_versions, may_lack=may_lack)
+            for message in messages:
                 is_intact = False
                 yield message
             # Packs from several versions of the inputs need not match the current tokens.
@@ -323,10 +335,14 @@ def compare_documents(
     """
     errors = []
     try:
-        token_rows = storage.read_rows(tokens, [row["token_row"] for row in rows])
-        repeats = [row["repeat"] for row in rows]
+        # All pieces of a long text have the same row, which is only read once.
+        uses = sorted({(row["token_row"], row["repeat"]) for row in rows})
+        token_rows = storage.read_rows(tokens, [token_row for token_row, _ in uses])
+        repeats = [repeat for _, repeat in uses]
         documents = documents_from_tokens(choose_texts(token_rows, repeats), repeats)
-        for row, document in zip(rows, documents, strict=True):
+        document_by_use = dict(zip(uses, documents, strict=True))
+        for row in rows:
+            document = document_by_use[row["token_row"], row["repeat"]]
             data = folder.read(row["shard"], row["offset"], row["length"])
             packed = decode_documents(split_members(data, row["pack"]))[row["position"]]
             selected = document.slice(
@@ -387,19 +403,20 @@ def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPh
 
 
 def compare_plan(
-    con: duckdb.DuckDBPyConnection, phase: PackPhase, *, is_appended: bool
+    con: duckdb.DuckDBPyConnection, phase: PackPhase, *, is_appended: bool, may_lack: bool = False
 ) -> Iterator[str]:
     """Yield an error wherever the packing plan disagrees with the pack index or the tokens.
 
     ``is_appended`` means that the packs were written from several versions of the tokens. They may
-    then contain documents that no longer exist, so only missing repeats are errors.
+    then contain documents that no longer exist, so only missing repeats are errors. With
+    ``may_lack``, these are allowed too.
     """
     # A mixture, a token budget or `exclude` may leave out repeats, so missing ones are allowed.
     has_quota = len(phase.components) > 1 or phase.num_tokens is not None or bool(phase.exclude)
     compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS
     for query, parameters in (
         (COMPARE_WITH_INDEX, {}),
-        (compare_with_tokens, {"has_quota": has_quota}),
+        (compare_with_tokens, {"has_quota": has_quota or may_lack}),
     ):
         result = con.execute(query, parameters)
         for (message,) in iter(result.fetchone, None):

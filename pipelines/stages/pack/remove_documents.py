@@ -2,6 +2,7 @@
 
 Only the affected shards are rewritten. All packs keep their numbers, so training can continue.
 A rewritten shard keeps its name, so that lists of shards stay valid, and no file has the documents.
+A shard that several folders share, as tags do, is rewritten once, and stays shared.
 """
 
 import io
@@ -14,17 +15,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import PackError
+from nextscale.infra.sql import databases
+from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import MIX, MIX_COUNTS, OUTDATED
+from nextscale.infra.tables.names import MIX, MIX_COUNTS, OUTDATED, TAG_MARK
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import (
     TableRecord,
-    load_record,
     load_versions,
     run_of,
 )
 from nextscale.packing.cost import Coefficients
-from nextscale.packing.index import INDEX, replace_shards
+from nextscale.packing.index import INDEX, identify_affected, read_shard_index, replace_shards
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.packs import METADATA, check_format_version, list_rewritten
 from nextscale.packing.shards import (
@@ -45,6 +47,8 @@ from nextscale.pipelines.stages.pack.dataset_card import (
 from nextscale.pipelines.stages.pack.packed_versions import VERSIONS
 
 _LISTINGS = ("plan", VERSIONS)  # These subfolders list the packed documents.
+NUM_REMOVED = "num_removed"
+"""The key in the metadata of packs with the number of rows that their plan has lost."""
 FirstRepeats = Mapping[str, int]
 """The number of the first repeat to remove, by doc_id. All later repeats are removed, too."""
 _Edit = Callable[[pa.Table, pa.Array], pa.Table]  # It receives rows and a mask of those to remove.
@@ -140,6 +144,8 @@ def _remove_repeats(
     storage: Storage, table: str, folders: Iterable[str], documents: FirstRepeats
 ) -> None:
     """Remove repeats from the shards, plans and stored versions in a table's ``folders``."""
+    first_folders: dict[tuple[str, ...], str] = {}  # The key identifies a rewritten shard.
+    records = records_by_folder(storage, table)
     for folder in folders:
         packs = _find_packs(storage, folder, documents)
         if packs:
@@ -148,20 +154,48 @@ def _remove_repeats(
             storage.remove(f"{table}/{MIX}")
             # The new index needs the cost model of the run that wrote this folder. Search all table
             # versions, because disabled validation packs have no current version.
-            run = run_of(storage, records_by_folder(storage, table)[folder])
+            run = run_of(storage, records[folder])
             if not run:  # That run's record was removed, so use the current version's run.
                 _, run = load_run(storage, table)
-            _rewrite_shards(storage, folder, packs, documents, coefficients_of(run))
+            coefficients = coefficients_of(run)
+            origins = {
+                shard: first_folders.setdefault((shard, identity, repr(coefficients)), folder)
+                for shard, identity in identify_affected(storage, folder, packs).items()
+            }
+            _rewrite_shards(storage, folder, packs, documents, coefficients, origins)
         # The listings change last, because a retry needs them to find the documents.
         for listing in _LISTINGS:
             _edit_listing(storage, f"{folder}/{listing}", documents, _drop_repeats)
 
-    record = load_record(storage, table)
-    if record:
-        # With this flag, `verify` accepts that the packs no longer match their tokens.
-        metadata = record.metadata | {"purged": True}
-        storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
-        write_table_card(storage, record)
+    for path, record in load_versions(storage, table).items():
+        is_current = path == f"{table}/_table.json"
+        if is_current or record.metadata.get("run", "").startswith(TAG_MARK):
+            # With this flag, `verify` accepts that the packs no longer match their tokens.
+            metadata = record.metadata | _count_remaining(storage, record) | {"purged": True}
+            if metadata != record.metadata:
+                storage.write_json(path, asdict(replace(record, metadata=metadata)))
+        if is_current:
+            write_table_card(storage, record)
+
+
+def _count_remaining(storage: Storage, packs: TableRecord) -> dict[str, Any]:
+    """Return the entries of the packs' metadata that removals have changed since the last count."""
+    metadata = packs.metadata
+    plan = scan_files(storage, metadata["plan"])
+    with databases.borrow(storage) as con:
+        [(num_rows,)] = con.execute(f"SELECT count(*) FROM {plan}").fetchall()
+        num_removed = metadata["num_rows"] - num_rows
+        if num_removed == metadata.get(NUM_REMOVED, 0):
+            return {}
+        query = f"SELECT component, sum(num_tokens) FROM {plan} WHERE pack IS NOT NULL GROUP BY ALL"
+        tokens = dict(con.execute(query).fetchall())
+
+    components = []
+    for number, component in enumerate(metadata["components"]):
+        num_tokens = tokens.get(number, 0)
+        share = num_tokens / max(sum(tokens.values()), 1)
+        components.append(component | {"num_tokens": num_tokens, "share": share})
+    return {"components": components, NUM_REMOVED: num_removed}
 
 
 def _rewrite_shards(
@@ -170,8 +204,11 @@ def _rewrite_shards(
     packs: set[int],
     documents: FirstRepeats,
     coefficients: Coefficients,
+    origins: Mapping[str, str],
 ) -> None:
     """Rewrite the shards that contain ``packs`` without the documents.
+
+    ``origins`` has for each shard this folder, or one in which an equal shard is already rewritten.
 
     Until the index is replaced, a copy has the bytes that it describes. A running reader uses that
     copy, and afterwards reads the index again (`packing.packs.fetch_pack`).
@@ -186,9 +223,13 @@ def _rewrite_shards(
         path = f"{folder}/{shard}"
         old_bytes = storage.read(path)
         if _has_packs(old_bytes, rows):
-            storage.write(old_copy(path), old_bytes)
+            storage.copy(path, old_copy(path))
         else:  # An interrupted removal has rewritten the shard, but not its index.
             old_bytes = _read_copy(storage, path, rows)
+        if origins[shard] != folder:
+            storage.copy(f"{origins[shard]}/{shard}", path)
+            return read_shard_index(storage, origins[shard], shard)
+
         buffer = io.BytesIO()
         kept = _decode_without(old_bytes, rows, documents)
         rows = write_shard(buffer, shard, kept, coefficients, num_codes)
