@@ -158,6 +158,9 @@ CASES = {
     "meaning-speed": Case(
         "meaning speed <embedded_photos> 300", r"images: exact # s, index # s, recall #"
     ),
+    "mixtures_and_tags": Case(
+        "mixtures_and_tags --clips 3 --seeds 1 --tags 3", r"packed one: # .*\n.*against 2: #"
+    ),
     "models": Case(
         "models <jpegs> 1 --encoder <tiny_encoder>",
         r"ImageFeatures +# ms(?s:.*)ImageEmbedding +# +# +# \(",

@@ -78,7 +78,8 @@ def load_recipes(mixture: Mixture, folder: Path) -> tuple[dict[str, Recipe], lis
     check_names(mixture, _tokens_names(mixture, recipes))
     _check_compatible(recipes)
     _check_shared_datasets(mixture, recipes)
-    resolve_exclusions(mixture.storage, mixture.exclude)
+    if mixture.as_of is None:  # A tag has its packs, but not those that they exclude.
+        resolve_exclusions(mixture.storage, mixture.exclude)
     ask = partial(_ask_for_copies, mixture, [*recipes.values(), *later_recipes])
     recipes = {name: ask(recipe) for name, recipe in recipes.items()}
     return recipes, list(map(ask, later_recipes))

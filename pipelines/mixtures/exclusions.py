@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
@@ -10,6 +10,7 @@ from nextscale.infra.tables import traces
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.pins import run_name
 from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.tags import name_packs, select_packs
 from nextscale.pipelines.mixtures.recipe import Exclusion
 from nextscale.pipelines.stages.pack.spec import UsedDocuments
 
@@ -25,15 +26,16 @@ def resolve_exclusions(storage: Storage, exclude: Sequence[Exclusion]) -> tuple[
         if exclusion.packs is None:
             used += _resolve_run(storage, exclusion)
             continue
-        table = Tables.PACKS.of(Tables.PACKS.name_in(exclusion.packs))
-        record = load_record(storage, table)
+        with prefix_errors("exclude"):
+            version, table = select_packs(storage, exclusion.packs)
+        record = load_record(version, table)
         if record is None:
             existing = ", ".join(storage.names(Tables.PACKS)) or "none"
             raise ConfigError(
                 f"exclude: {storage.path(table)} does not exist: pack it first, or name other "
                 f"packs (the workspace has {existing})"
             )
-        used.append(UsedDocuments(table, record.version))
+        used.append(UsedDocuments(name_packs(version, table), record.version))
     return tuple(used)
 
 

@@ -237,6 +237,13 @@ def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
     return recipe
 
 
+def load_all_datasets(mixture: Mixture, folder: Path) -> list[Recipe]:
+    """Load the recipe of each dataset that a mixture in ``folder`` names, with its own level."""
+    names = [component.recipe for component in mixture.components if component.recipe]
+    paths = dict.fromkeys(recipe_path(name, folder) for name in (*names, *mixture.later_recipes))
+    return [load_dataset_recipe(mixture, path) for path in paths]
+
+
 def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: Path) -> Recipe:
     """Load a component's recipe, with the level, tokenizer and noise variants of the mixture.
 

@@ -20,6 +20,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     texts_of,
     without_use,
 )
+from nextscale.pipelines.sources.licences import LICENCE, states_licence
 from nextscale.pipelines.sources.records import Row, failure
 from nextscale.pipelines.sources.samples import BARE_SAMPLES
 from nextscale.pipelines.sources.source import Source
@@ -104,6 +105,8 @@ def _add_notes(source: Source, settings: Annotations, sample: Row, notes: list[N
     kept_fields = []
     own_fields = {}
     for name, value in msgspec.json.decode(sample["metadata"] or "{}").items():
+        if (name, value) == (LICENCE, source.licence) and states_licence(fields):
+            continue  # The licence of the source is only a default.
         if value is not None and fields.get(name) not in (None, value):
             kept_fields.append(name)
         if value is not None or name not in fields:

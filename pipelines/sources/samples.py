@@ -14,6 +14,7 @@ from nextscale.pipelines.sources.formats.file_types import (
 )
 from nextscale.pipelines.sources.formats.metadata import clean_sample
 from nextscale.pipelines.sources.keys import identify_by_column, sample_row
+from nextscale.pipelines.sources.licences import with_licence
 from nextscale.pipelines.sources.media_files import zip_problem
 from nextscale.pipelines.sources.records import SourceEntry
 from nextscale.pipelines.sources.source import Source
@@ -65,7 +66,8 @@ def with_versions(files: pa.Table, suffix: str = "") -> pa.Table:
 def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
     """Yield a row of `samples` for each sample in ``entries``, a file list from `files_table`."""
     for row in _read_files(source, entries):
-        yield clean_sample(source, row)
+        sample = clean_sample(source, row)
+        yield with_licence(sample, source.licence) if source.licence else sample
 
 
 def _read_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:

@@ -111,6 +111,8 @@ class Source(TableOptions):
     # Further tables with captions and metadata, which are joined in this order. A sample keeps the
     # metadata fields that it already has.
     annotations: tuple[Annotations, ...] = ()
+    # The licence of the samples that state none, such as CC-BY-4.0. It becomes their metadata.
+    licence: str = ""
     # How to read an image's text file if it has several lines. `separate` treats each line as a
     # caption, and `together` treats the file as one caption. `auto` separates the lines unless
     # they look like tags, paragraphs, a list or wrapped text.
@@ -248,9 +250,8 @@ class Source(TableOptions):
         """The settings that determine the samples. If they change, the source is reindexed."""
         names = [option.name for option in fields(TableOptions)]
         names += ["key_column", "caption_files", "vector_columns"]
+        names += [name for name in ("reference", "licence") if getattr(self, name)]
         settings = {name: getattr(self, name) for name in names}
-        if self.reference:  # Its captions are not checked.
-            settings["reference"] = True
         if self.modality.image_names_in != "bytes":  # Documents resolve their paths on loading.
             settings["paths"] = (self.image_folder, self.remove_prefix, self.add_suffix)
         return self.modality.identity(self) | settings

@@ -76,12 +76,13 @@ def test_only_a_takedown_changes_a_tag():
 
     command("forget", "pool.yaml", "--where", "key = 'plain people 0'", "--verify", "--keep-copies")
     left = [row for row in rows if row[0] != "plain people 0"]
-    assert query("pool.yaml@v1") == left
+    [tombstone, *others] = query("pool.yaml@v1")
+    assert (tombstone[1:], others) == (("rejected", "forgotten", None, None), left)
     assert sum(len(read_packs(f"{table}@v1")) for table in tables) == 12
     assert read_export("pool.yaml@v1", "now") == [r for r in exported if r[0] != "plain people 0"]
     with duckdb.connect() as con:
         con.execute(Path("workspace/tags/v1/catalog.sql").read_text())
-        assert con.sql(ROWS.replace("results", "v1.results")).fetchall() == left
+        assert con.sql(ROWS.replace("results", "v1.results")).fetchall() == [tombstone, *left]
 
     Path("pool/plain.parquet").unlink()
     with pytest.raises(nextscale.NextscaleError, match=r"plain\.parquet"):
@@ -121,7 +122,7 @@ def test_a_tag_of_a_mixture_keeps_its_datasets_and_cannot_be_written(capsys):
         (["forget", "pool.yaml@v1", "--where", "true"], "is frozen"),
         (["workspace", "gc", "pool.yaml@v1"], "is frozen"),
         (["status", "mix.yaml@v1"], "is frozen"),
-        (["export", "pool.yaml@v1"], "a tag of its own"),
+        (["export", "pool.yaml@v1"], "run `nextscale export mix.yaml@v1`"),
         (["pack", "mix.yaml", "--tag", "v1"], "already has the tag"),
         (["pack", "mix.yaml", "--tag", "v1.0"], "as in v1_2"),
         (["stats", "mix.yaml@v3"], "choose one of v1, v2"),

@@ -70,6 +70,15 @@ def test_an_earlier_tag_can_be_exported():
 
 
 @pytest.mark.integration
+def test_the_earlier_tag_of_a_mixture_can_be_exported():
+    tagged = f"unified.yaml@{earlier.MIXTURE_TAG}"
+    command("export", tagged, "--format", "folder", "--output", "export")
+    texts = [text for folder in Path("export").iterdir() for text in exported_texts(folder)]
+    assert "Alt text 63" in texts
+    assert f"Alt text {earlier.FORGOTTEN_IN_TAGS}" not in texts
+
+
+@pytest.mark.integration
 def test_an_earlier_takedown_holds_later_copies(server):
     Path("copies").mkdir()
     for number in (earlier.FORGOTTEN_IN_TAGS, 63):

@@ -4,7 +4,7 @@ import json
 import pkgutil
 import shlex
 import time
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -398,36 +398,44 @@ def export(
     num_cpus: NumCpus = None,
     yes: Yes = False,
 ) -> None:
-    """Write the kept samples in the formats that other trainers read."""
+    """Write the kept samples in the formats that other trainers read.
+
+    For a mixture, write one export for each component, with the samples that its packs have.
+    """
     from nextscale.tools.export.export import Export, export_dataset
 
-    def write(yes: bool) -> Export:
-        return export_dataset(
-            load(recipe, overrides),
-            format,
-            output=output,
-            images=images,
-            by_size=by_size,
-            one_caption=one_caption,
-            fields=None if fields is None else _split_names(fields),
-            scores=_split_names(scores or ""),
-            seed=seed,
-            ray_address=ray,
-            num_cpus=num_cpus,
-            yes=yes,
-            name=recipe,
-        )
+    options: dict[str, Any] = {
+        "format": format,
+        "output": output,
+        "images": images,
+        "by_size": by_size,
+        "one_caption": one_caption,
+        "fields": None if fields is None else _split_names(fields),
+        "scores": _split_names(scores or ""),
+        "seed": seed,
+        "ray_address": ray,
+        "num_cpus": num_cpus,
+        "name": recipe,
+    }
 
-    written = run_confirmed(write, yes)
-    validation = f", {written.num_validation:,} for validation" if written.num_validation else ""
-    print(f"{written.num_examples:,} examples for training{validation}: {written.path}")
-    if written.num_left_out:
-        advice = ". Without --images level, any size is exported" if images == "level" else ""
-        print(
-            f"{written.num_left_out:,} more pass the rules, but have no document: see `nextscale "
-            f"stats`{advice}"
-        )
-    print(f"{written.path}/README.md describes them")
+    def write(yes: bool) -> list[Export]:
+        if check_kind(recipe, "dataset", "mixture") == "dataset":
+            return [export_dataset(load(recipe, overrides), yes=yes, **options)]
+        from nextscale.tools.export.mixture import export_mixture
+
+        return export_mixture(*load_mixture(recipe, overrides), yes=yes, **options)
+
+    for written in run_confirmed(write, yes):
+        num_held_out = written.num_validation
+        validation = f", {num_held_out:,} for validation" if num_held_out else ""
+        print(f"{written.num_examples:,} examples for training{validation}: {written.path}")
+        if written.num_left_out:
+            advice = ". Without --images level, any size is exported" if images == "level" else ""
+            print(
+                f"{written.num_left_out:,} more pass the rules, but have no document: see "
+                f"`nextscale stats`{advice}"
+            )
+        print(f"{written.path}/README.md describes them")
 
 
 def _split_names(text: str) -> list[str]:

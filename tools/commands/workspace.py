@@ -4,6 +4,7 @@ import shlex
 import sys
 from typing import Annotated
 
+from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.tools.commands.options import (
     AllowEmpty,
     DryRun,
@@ -15,6 +16,7 @@ from nextscale.tools.commands.options import (
     argument,
     exit_status,
     load,
+    load_mixture,
     option,
     print_lines,
     print_next,
@@ -76,18 +78,26 @@ def forget(
 ) -> int:
     """Remove samples from all tables and packs, for a takedown request.
 
-    The samples also stay out of later runs, but the source files are not changed. Without --where
-    and --ids, an interrupted takedown resumes. The exit status is 1 if --where cannot test some
-    stored samples, or if --verify finds one of the samples in a file.
+    The recipe may be a mixture. The samples also stay out of later runs, but the source files are
+    not changed. Without --where and --ids, an interrupted takedown resumes. The exit status is 1 if
+    --where cannot test some stored samples, or if --verify finds one of the samples in a file.
     """
+    from nextscale.tools.forget.datasets import Datasets
     from nextscale.tools.forget.forget import Request, forget_samples
 
     request = Request(
         where, ids, with_copies=with_copies, dry_run=dry_run, verify=verify, keep_copies=keep_copies
     )
-    loaded = load(recipe, overrides)
+    if check_kind(recipe, "dataset", "mixture") == "mixture":
+        from nextscale.pipelines.mixtures.recipe import load_all_datasets
+
+        mixture, folder = load_mixture(recipe, overrides)
+        datasets = Datasets(mixture.storage, tuple(load_all_datasets(mixture, folder)))
+    else:
+        dataset = load(recipe, overrides)
+        datasets = Datasets(dataset.storage, (dataset,))
     is_gone = run_confirmed(
-        lambda yes: forget_samples(loaded, request._replace(yes=yes), ray, num_cpus), yes
+        lambda yes: forget_samples(datasets, request._replace(yes=yes), ray, num_cpus), yes
     )
     if dry_run:
         print("nothing was removed, because of --dry-run", file=sys.stderr)

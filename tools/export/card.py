@@ -45,6 +45,7 @@ def write_card(
     inputs: Inputs,
     counts: Counts,
     funnel: Sequence[tuple[str, int]],
+    mixture: str = "",
 ) -> None:
     """Write the dataset card README.md, whose header lets Hugging Face `datasets` load the export.
 
@@ -54,6 +55,7 @@ def write_card(
         inputs: The export's settings and the schema of its rows.
         counts: The numbers of exported rows, from `count_rows`.
         funnel: The dataset's steps with their counts.
+        mixture: The name of the mixture, if only the samples of its packs are exported.
     """
     settings = inputs.settings
     num_train = count_split(counts, "train")
@@ -78,11 +80,12 @@ def write_card(
         texts = _count_text_authors(con, recipe)
         domains = _count_domains(con)
 
+    purpose = f" for the packs of the mixture `{mixture}`" if mixture else ""
     sections = [
         f"---\n{yaml.safe_dump(_header(settings, inputs.schema, counts), sort_keys=False)}---",
         f"# {recipe.dataset}",
         f"{num_train:,} {plural} for training, including repeats, and {num_validation:,} for "
-        f"validation, selected with nextscale. {_describe(recipe, inputs)}",
+        f"validation, selected with nextscale{purpose}. {_describe(recipe, inputs)}",
         markdown_table("Sources", ("source", "licence", "samples"), licences),
         markdown_table("Main domains", ("domain", "samples"), domains),
         markdown_table("Texts", ("origin", "samples"), texts),

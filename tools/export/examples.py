@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
@@ -40,6 +41,8 @@ ALL_FIELDS = ("all",)
 DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url")
 # A key with a URL or an absolute path may contain secrets, or names that `fields` leaves out.
 PRIVATE_KEY = re.compile(r":/|(^|\s)/")
+USES_TYPE = np.int16
+VALIDATION_USES = -1
 _READ_ROWS = 64  # The number of documents that are in memory at a time.
 
 _SIZE = [("width", pa.int32()), ("height", pa.int32())]
@@ -95,6 +98,9 @@ class ExportJob:
     decisions: str
     scores: tuple[str, ...]
     names: Mapping[str, str]  # The original file names by sample id (see `file_names`).
+    # In the export of a mixture, this has a `USES_TYPE` for each row of the documents: how often it
+    # is packed for training, or `VALIDATION_USES`. It replaces the decisions and the split.
+    uses: bytes | None = None
 
     @property
     def list_name(self) -> str:
@@ -113,11 +119,11 @@ class Example(NamedTuple):
     repeats: int
 
 
-def row_schema(settings: Settings, scores: Iterable[pa.Field]) -> pa.Schema:
-    """Return the schema of the exported rows, with the given score columns at the end."""
+def row_schema(example: str, scores: Iterable[pa.Field]) -> pa.Schema:
+    """Return the schema of the rows for a key of `COLUMNS`, with score columns at the end."""
     texts = [(name, pa.string()) for name in ("source", "key", "metadata")]
     values = [(field.name, field.type) for field in scores]
-    return pa.schema([("sample_id", pa.string()), *COLUMNS[settings.example], *texts, *values])
+    return pa.schema([("sample_id", pa.string()), *COLUMNS[example], *texts, *values])
 
 
 def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
@@ -181,6 +187,9 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
         for sample_id, scores in read(path, *inputs.settings.scores).items():
             samples[sample_id] |= scores
 
+    if job.uses is not None:
+        return _select_packed(samples, documents["sample_ids"], job.uses)
+
     held_out_roles = {}
     for path in inputs.held_out:
         for sample_id, row in read(path, "role").items():
@@ -203,6 +212,19 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
         else:
             exported[sample_id] = sample | {"split": "train"}
     return exported
+
+
+def _select_packed(
+    samples: dict[str, Row], sample_ids: pa.ChunkedArray, uses: bytes
+) -> dict[str, Row]:
+    """Return the packed samples with their split and repeats, given the ids of each document."""
+    packed = {}
+    counts = np.frombuffer(uses, USES_TYPE).tolist()
+    for ids, count in zip(sample_ids.to_pylist(), counts, strict=True):
+        split = "validation" if count == VALIDATION_USES else "train"
+        for sample_id in ids if count else ():
+            packed[sample_id] = samples[sample_id] | {"split": split, "repeats": max(count, 1)}
+    return packed
 
 
 def _stored_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:

@@ -10,13 +10,14 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.formats.file_types import IMAGES
 from nextscale.pipelines.withdraw.export_files import NAMES, SAMPLE_FILE, load_id_paths
-from nextscale.tools.export.examples import PRIVATE_KEY, ExportJob
+from nextscale.tools.export.examples import PRIVATE_KEY, USES_TYPE, ExportJob
 
 MAX_NAMED_IMAGES = 100_000  # The driver holds all names, so larger exports only use ids.
 
@@ -53,7 +54,10 @@ def _fold(name: str) -> str:
 
 def _original_names(storage: Storage, job: ExportJob) -> dict[str, str]:
     """Return the usable names of a shard's samples whose key is the path of an image."""
-    ids = pc.unique(pc.list_flatten(storage.read_table(job.documents, ["sample_ids"])[0]))
+    sample_ids = storage.read_table(job.documents, ["sample_ids"])[0]
+    if job.uses is not None:
+        sample_ids = sample_ids.filter(np.frombuffer(job.uses, USES_TYPE) != 0)
+    ids = pc.unique(pc.list_flatten(sample_ids))
     samples = storage.read_table(job.samples, ["sample_id", "key"])
     names = {}
     for sample in samples.filter(pc.is_in(samples["sample_id"], ids)).to_pylist():

@@ -13,9 +13,11 @@ that search to show that the steps are complete.
 
 import io
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import reduce
+from operator import or_
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
@@ -23,7 +25,6 @@ from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.schema import UNCERTAIN_COPY
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
-from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, image_logs, leases
@@ -49,7 +50,6 @@ from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.formats.file_types import table_kind
 from nextscale.pipelines.sources.formats.text_tables import read_rows
-from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.stages.pack.remove_documents import affected_packs, erase_documents
 from nextscale.pipelines.summary.subset import stored_subsets
 from nextscale.pipelines.withdraw.blocked_data import withdraw_samples
@@ -65,6 +65,7 @@ from nextscale.pipelines.withdraw.purge_packs import (
     unfinished_files,
 )
 from nextscale.tools.forget.condition import METADATA
+from nextscale.tools.forget.datasets import Datasets
 from nextscale.tools.forget.proof import find_remains
 from nextscale.tools.forget.purge_answers import (
     AffectedAnswers,
@@ -86,6 +87,7 @@ from nextscale.tools.forget.purge_traces import (
 )
 from nextscale.tools.forget.purge_versions import purge_request, purge_versions
 from nextscale.tools.forget.removal import Removal, load_pending, select_samples
+from nextscale.tools.forget.tombstones import mark_in_tags
 from nextscale.tools.pages.html import is_own_page
 from nextscale.tools.reports.search import index
 
@@ -131,12 +133,15 @@ class Places:
 
 
 def forget_samples(
-    recipe: Recipe, request: Request, ray_address: str | None = None, num_cpus: int | None = None
+    recipe: Recipe | Datasets,
+    request: Request,
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
 ) -> bool:
     """Carry out a takedown in a workspace and its exports, and print each step.
 
     Args:
-        recipe: A recipe of the workspace. The samples are removed from all datasets in it.
+        recipe: One or more recipes of the workspace. The samples leave all datasets in it.
         request: The samples to remove, and how to treat their copies.
         ray_address: The address of a Ray cluster to run on. By default, this machine is used.
         num_cpus: The number of CPUs to use on this machine.
@@ -153,47 +158,52 @@ def forget_samples(
     if request.with_copies and request.keep_copies:
         raise ConfigError("--with-copies and --keep-copies contradict each other: remove one")
     storage = recipe.storage
+    datasets = recipe if isinstance(recipe, Datasets) else Datasets(storage, (recipe,))
     storage.require_current()
     open_workspace(storage.root)  # Otherwise, the lock would create a mistyped workspace.
     lock = nullcontext() if request.dry_run else leases.lock_workspace(storage)
-    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
+    with lazy_session(ray_address, num_cpus, wait_s=datasets.wait_s):
         if not request.dry_run:
             upgrade_workspace(storage, parallel_map)
         with lock:
             names = _read_names(request.ids) if request.ids else []
             interrupted = load_pending(storage)
             if interrupted is None:
-                return _carry_out(recipe, _select(recipe, request, names), request)
-            return _resume(recipe, interrupted, request, names)
+                return _carry_out(datasets, _select(datasets, request, names), request)
+            return _resume(datasets, interrupted, request, names)
 
 
-def _resume(recipe: Recipe, interrupted: Removal, request: Request, names: list[str]) -> bool:
+def _resume(datasets: Datasets, interrupted: Removal, request: Request, names: list[str]) -> bool:
     """Finish an interrupted takedown, and then the request if it selects other samples."""
     print("an earlier request is not finished:")
-    is_complete = _carry_out(recipe, interrupted, request)
+    is_complete = _carry_out(datasets, interrupted, request)
     is_repeated = request.where in interrupted.conditions and not names
     if is_repeated or not request.selects_samples:
         return is_complete
 
-    removal = _select(recipe, request, names)
+    removal = _select(datasets, request, names)
     print("this request:")
-    unfinished = None if request.dry_run else load_pending(recipe.storage)
-    return _carry_out(recipe, removal | unfinished if unfinished else removal, request)
+    unfinished = None if request.dry_run else load_pending(datasets.storage)
+    return _carry_out(datasets, removal | unfinished if unfinished else removal, request)
 
 
-def _select(recipe: Recipe, request: Request, names: list[str]) -> Removal:
+def _select(datasets: Datasets, request: Request, names: list[str]) -> Removal:
     """Return the samples of a request. Raises the errors of `forget_samples`."""
     if request.where is None and not names:
         raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
-    removal = select_samples(
-        recipe.storage,
-        request.where,
-        names,
-        with_copies=request.with_copies,
-        keep_copies=request.keep_copies,
-        dataset=recipe.dataset,
-        sources=recipe.sources,
+    removals = (
+        select_samples(
+            datasets.storage,
+            request.where,
+            names,
+            with_copies=request.with_copies,
+            keep_copies=request.keep_copies,
+            dataset=dataset,
+            sources=datasets.sources,
+        )
+        for dataset in datasets.with_distinct_scores()
     )
+    removal = reduce(or_, removals)
     if not removal.samples:
         advice = _describe_untested(removal) if removal.untested else METADATA
         raise ConfigError(f"no sample matches: nothing was removed. {advice}")
@@ -246,13 +256,13 @@ def _describe_untested(removal: Removal) -> str:
     )
 
 
-def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
+def _carry_out(datasets: Datasets, removal: Removal, request: Request) -> bool:
     """Print what a takedown affects, and remove it unless this is a dry run.
 
     Returns False if some samples could not be tested, or if verification still finds a sample. In
     the second case, the takedown stays pending.
     """
-    storage = recipe.storage
+    storage = datasets.storage
     places = find_places(storage, removal)
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
     read_tables = (table for table, files in places.rows.items() if files)
@@ -261,7 +271,7 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     gaps = list(_list_gaps(removal, [storage, *exports]))
     for gap in gaps:
         print(f"warning: {gap}")
-    if num_unread := _count_unread(recipe):
+    if num_unread := datasets.count_unread():
         print(
             f"warning: rules have rejected {num_unread:,} samples without reading them. Copies "
             "among them can never be used. To remove their keys and texts too, first "
@@ -270,7 +280,7 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     if request.dry_run:
         return not removal.untested
 
-    forget(recipe, removal, places)
+    forget(datasets, removal, places)
     purge_exports(places.exports, removal.samples)
     _print_exports(storage, places.exports)
     purge_hashes(storage, removal.samples, removal.hashes)
@@ -278,12 +288,12 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
 
     # Once a verification has failed, only a successful one can finish the takedown.
     must_verify = request.verify or bool(removal.remains)
-    remains = _print_remains(recipe, removal, request) if must_verify else []
+    remains = _print_remains(datasets, removal, request) if must_verify else []
     if remains:
         replace(removal, remains=frozenset(remains)).save(storage)
         return False
 
-    num_versions = purge_versions(storage, exports, _input_test(recipe, request.ids))
+    num_versions = purge_versions(storage, exports, datasets.recognise_inputs(request.ids))
     # The pending takedown's file contains the ids, so delete it and its old S3 versions too.
     storage.remove(forgotten.PENDING)
     purge_request(storage)
@@ -303,26 +313,6 @@ def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
     for folder in image_logs.select_existing(removal.logs):
         yield f"a training has logged images of an affected dataset in {folder}: delete the folder"
     yield from filter(None, map(describe_kept_versions, stores))
-
-
-def _count_unread(recipe: Recipe) -> int:
-    """Return how many samples an early rule has kept the recipe's runs from reading."""
-    if not recipe.decide.early_rules:
-        return 0
-    with catalog.connect(recipe.storage, query="scores decisions", dataset=recipe.dataset) as con:
-        views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
-        groups = [
-            name for name in views if name.startswith("scores_") and name != "scores_blocklist"
-        ]
-        if "decisions" not in views or not groups:
-            return 0
-        scored = " UNION ALL ".join(f"SELECT sample_id FROM {quote(name)}" for name in groups)
-        [(count,)] = con.execute(
-            f"SELECT count(*) FROM decisions ANTI JOIN ({scored}) USING (sample_id) "
-            "WHERE dataset = ? AND list_contains(?, split_part(reason, ':', 1))",
-            [recipe.dataset, [rule.name for rule in recipe.decide.early_rules]],
-        ).fetchall()
-    return int(count)
 
 
 def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
@@ -382,33 +372,14 @@ def _print_result(
     print(f"not reached: {NOT_REACHED}")
 
 
-def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[str]:
+def _print_remains(datasets: Datasets, removal: Removal, request: Request) -> list[str]:
     """Search the whole workspace, and print and return the files that contain removed samples."""
-    remains = find_remains(recipe.storage, removal, _input_test(recipe, request.ids))
+    remains = find_remains(datasets.storage, removal, datasets.recognise_inputs(request.ids))
     for path in remains:
-        print(f"still contains a removed sample: {recipe.storage.path(path)}")
+        print(f"still contains a removed sample: {datasets.storage.path(path)}")
     if remains:
         print("not finished: delete these files or their samples, and run the command again")
     return remains
-
-
-def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
-    """Return a predicate for the full paths of the user's inputs, which a takedown leaves alone.
-
-    The inputs are the sources, the blocklists, and the files with overrides and requested ids.
-    """
-    source_tests = [is_in_source(source) for source in recipe.sources]
-    list_paths = [ids_file] if ids_file else []
-    if recipe.overrides:
-        list_paths.append(recipe.overrides)
-    if recipe.blocklist:
-        list_paths += recipe.blocklist.paths
-    list_files = {Storage(path).root for path in list_paths}
-
-    def is_input(path: str) -> bool:
-        return path in list_files or any(is_inside(path) for is_inside in source_tests)
-
-    return is_input
 
 
 def _read_names(path: str) -> list[str]:
@@ -517,7 +488,7 @@ def _derived_files(
         yield path, "temporary file of a killed run"
 
 
-def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> None:
+def forget(recipe: Recipe | Datasets, removal: Removal, places: Places | None = None) -> None:
     """Remove samples from a workspace, except from its exports, and block them in later runs.
 
     The caller must hold `leases.lock_workspace`. ``places`` is the result of `find_places`, which
@@ -536,6 +507,7 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
         for path in filter(has_known_rows, affected):
             blank_rows(storage, path, affected[path])
         others = {path: rows for path, rows in affected.items() if not has_known_rows(path)}
+        mark_in_tags(storage, table, removal, others)
         replaced_files |= purge_table(storage, table, removal, others)
     for path in places.others:  # These files cannot be filtered by id (see `_derived_files`).
         storage.remove(path)

@@ -20,6 +20,7 @@ from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.tags import select_packs
 from nextscale.operators.same_image import Verdict
 from nextscale.pipelines.decisions.copies import MAX_SHARING, find_copies, select_kept_sql
 from nextscale.pipelines.decisions.hashed_images import (
@@ -167,7 +168,7 @@ def _used_samples_sql(storage: Storage, source: UsedDocuments) -> str:
             "SELECT sample_id FROM training_samples "
             f"WHERE training_run = {literal(source.name)} AND step <= {source.until_step}"
         )
-    packs = load_existing(storage, source.name)
+    packs = load_existing(*select_packs(storage, source.name))
     plan = scan_files(storage, packs.metadata["plan"])
     files = [path for paths in list_version_files(storage, packs).values() for path in paths]
     return f"""

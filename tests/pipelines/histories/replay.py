@@ -120,7 +120,9 @@ class Replay:
             rows = con.sql(
                 f"SELECT sample_id, status, reason, caption FROM ({view.sql})"
             ).fetchall()
-        return Counter(map(decode_document, documents)), Counter(rows)
+        # A takedown replaces each row that it removes by a tombstone.
+        others = (row for row in rows if row[2] != "forgotten")
+        return Counter(map(decode_document, documents)), Counter(others)
 
     def check_tag(self, may_lose: bool) -> None:
         """The first packs have a tag, from which only a takedown removes anything."""
