@@ -69,7 +69,7 @@ def test_an_earlier_tag_can_be_exported():
     assert earlier.CORRECTED_CAPTION in exported_texts()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_earlier_tag_of_a_mixture_can_be_exported():
     tagged = f"unified.yaml@{earlier.MIXTURE_TAG}"
     command("export", tagged, "--format", "folder", "--output", "export")

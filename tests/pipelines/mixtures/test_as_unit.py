@@ -74,7 +74,7 @@ def save_texts(name, num_texts, **sections):
     return save_recipe(name, "jsonl", media="text", tokenize={}, **sections)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_photos_edits_and_clips_are_only_encoded_if_they_are_packed():
     datasets.write_texts(range(20))
     datasets.write_photos(range(12))
@@ -167,6 +167,7 @@ def test_mistakes_in_the_export_of_a_mixture_are_reported(options, message):
     assert re.search(message, command("export", write_mixture({"edits": 1}), *options, status=2))
 
 
+@pytest.mark.nightly
 def test_a_takedown_on_a_mixture_reaches_all_its_datasets_and_spares_their_sources():
     for name in ("first", "second"):
         save_texts(name, 4, workspace=".")
@@ -189,6 +190,7 @@ def test_the_level_the_tokenizer_and_the_prices_are_stated_once():
     assert {recipe.prices for recipe in recipes.values()} == {nextscale.Prices(cpu_hour=2)}
 
 
+@pytest.mark.nightly
 def test_an_estimate_has_no_total_if_a_dataset_has_no_prices():
     save_texts("first", 10, prices={"cpu_hour": 3600})
     save_texts("second", 10)
