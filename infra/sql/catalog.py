@@ -64,6 +64,7 @@ _RUN_COLUMNS = {
     "DOUBLE": "started_unix_s duration_s load_s operators_s write_s device_s waited_s cpu_s "
     "reserved_cpu_s gpu_s cost images tokens vlm_tokens generated_images smaller_batches "
     "network_rows padded_rows",
+    "BOOLEAN": "has_prices",
     "VARCHAR[]": "inputs",
     "STRUCT(operator VARCHAR, cpu_s DOUBLE, busy_s DOUBLE, gpu_s DOUBLE)[]": "operator_times",
     "JSON": "config versions pool session",
@@ -343,12 +344,16 @@ def _runs_sql(storage: Storage, scope: Scope | None) -> str:
     if scope:
         names = ", ".join(map(literal, filter(None, [*scope.datasets, scope.mixture])))
         conditions.append(f"dataset IN ({names})")
-    # Work that the recipe had no price for was not free.
-    rows = f"(SELECT * REPLACE (nullif(cost, 0) AS cost) FROM {rows})"
-    return (
-        f"SELECT {started}, {ended}, {stored_columns('runs')} FROM {rows} "
-        f"WHERE {' AND '.join(conditions)}"
+    # Work that the recipe had no prices for was not free. `sum` would skip its nulls, and return
+    # a total that is too low, so `cost` is then null in all rows.
+    known_cost = "if(has_prices OR cost > 0, cost, NULL)"
+    has_work = "greatest(reserved_cpu_s, gpu_s, vlm_tokens, generated_images) > 0"
+    lacks_prices = f"bool_or({known_cost} IS NULL AND {has_work}) OVER ()"
+    rows = (
+        f"SELECT * EXCLUDE (has_prices) REPLACE (if({lacks_prices}, NULL, {known_cost}) AS cost), "
+        f"{known_cost} AS known_cost FROM {rows} WHERE {' AND '.join(conditions)}"
     )
+    return f"SELECT {started}, {ended}, {stored_columns('runs')} FROM ({rows})"
 
 
 def _kinds_in(query: str) -> frozenset[str]:

@@ -22,11 +22,13 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import link_current_parts
 from nextscale.infra.tables.names import TAGS, Tables, parse_table
 from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.tags import follow_sources, list_tags
 
 CATALOG = "catalog.sql"
 DESCRIPTIONS = Path(__file__).with_name("descriptions.json")
 """The texts of the reference of tables, from which `docs.tools.reference_docs` writes this file."""
 _TITLE = "All tables of this workspace as views"
+_HEAD_BYTES = 8192  # The macro with the workspace's folder is within this start of a catalog.
 _STRING_LITERAL = re.compile(r"'(?:[^']|'')*'")
 _PATH = r"(?:[^']|'')*"
 _FILE_LIST = re.compile(
@@ -44,6 +46,10 @@ def write_catalog(storage: Storage) -> str:
         if not Tables.OUTCOMES.includes(table):  # Only their view knows which parts are outdated.
             link_current_parts(storage, table, load_record(storage, table))
 
+    for tag in list_tags(storage):
+        if follow_sources(storage, tag) or not _names_workspace(storage, tag):
+            write_tag_catalog(storage, tag)
+
     views = catalog.make_views(storage)
     definitions = _define_views(storage, [view.statement for view in views])
     previous = ""
@@ -60,6 +66,15 @@ def write_catalog(storage: Storage) -> str:
         comments = "".join(_comment_statements(storage, views, scores))
     storage.write(CATALOG, (definitions + heading + comments).encode())
     return storage.path(CATALOG)
+
+
+def _names_workspace(storage: Storage, tag: str) -> bool:
+    """Return whether a tag has a ``catalog.sql``, and it reads the workspace's present folder."""
+    try:
+        start = storage.read(f"{TAGS}/{tag}/{CATALOG}", length=_HEAD_BYTES)
+    except FileNotFoundError:
+        return False
+    return f"AS {literal(file_pattern(storage))} || path;".encode() in start
 
 
 def write_tag_catalog(storage: Storage, tag: str) -> None:

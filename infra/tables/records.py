@@ -43,7 +43,7 @@ from nextscale.infra.plugins import is_built_in
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.accounting import current_account
+from nextscale.infra.tables.accounting import Prices, current_account
 from nextscale.infra.tables.leases import user_name
 from nextscale.infra.tables.migrations.formats import FORMAT, convert_record
 from nextscale.infra.tables.names import PINS, parse_table, tag_pin
@@ -492,6 +492,7 @@ def finish(
         "host": socket.gethostname(),
         "recipe": account.recipe,
         "dataset": account.dataset,
+        "has_prices": account.prices != Prices(),
         "table": record.table,
         "fingerprint": record.fingerprint,
         "row_spec": record.row_spec,

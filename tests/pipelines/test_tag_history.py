@@ -145,11 +145,17 @@ def test_releasing_a_tag_frees_its_packs_before_it_writes_the_catalog():
     assert sizes == [0]
 
 
-def test_a_tag_is_exported_after_its_project_has_moved(tmp_path, monkeypatch):
+def test_a_tag_moves_with_its_project(tmp_path, monkeypatch):
     command("curate", save_photos(range(3)), "--tag", "v1")
     shutil.move(tmp_path / "project", tmp_path / "moved")
     monkeypatch.chdir(tmp_path / "moved")
     assert "3 examples" in command("export", "photos.yaml@v1", "--images", "level")
+
+    command("curate", "photos.yaml")
+    with duckdb.connect() as con:
+        con.execute(Path("workspace/tags/v1/catalog.sql").read_text())
+        locations = con.sql("SELECT location FROM v1.results").fetchall()
+    assert {Path(path) for (path,) in locations} == set(Path("photos").resolve().glob("*.png"))
 
 
 def test_verify_reads_the_packs_of_a_tag_and_not_those_of_today():
@@ -163,6 +169,7 @@ def test_verify_reads_the_packs_of_a_tag_and_not_those_of_today():
     shard.unlink()
     assert "missing" in command("packs", "verify", f"{recipe}@v1", status=1)
     command("packs", "verify", recipe)
+    assert "shard" in command("packs", "inspect", f"{recipe}@v1", status=2)
     command("curate", recipe, "--tag", "v2")
     assert "does not have packs/" in command("packs", "verify", f"{recipe}@v2", status=2)
 

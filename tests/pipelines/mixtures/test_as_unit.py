@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -188,6 +189,22 @@ def test_the_level_the_tokenizer_and_the_prices_are_stated_once():
     recipes, _ = load_recipes(*load_mixture(mixture))
     assert [recipe.level for recipe in recipes.values()] == [128, 256, 128, None]
     assert {recipe.prices for recipe in recipes.values()} == {nextscale.Prices(cpu_hour=2)}
+
+
+def test_the_total_cost_is_null_if_some_work_had_no_prices():
+    save_texts("first", 4, prices={"cpu_hour": 3600})
+    save_texts("second", 4)
+    mixture = write_mixture({"first": 1, "second": 1})
+    command("pack", mixture)
+    [(total, known)] = select("SELECT sum(cost), sum(known_cost) FROM runs")
+    assert total is None
+    with nextscale.connect("first.yaml") as con:
+        assert con.sql("SELECT sum(cost) FROM runs").fetchall() == [(pytest.approx(known),)]
+
+    # Work is free if the prices leave out what it uses.
+    shutil.rmtree("workspace")
+    command("pack", mixture, "prices.million_tokens=1")
+    assert select("SELECT sum(cost) FROM runs") == [0]
 
 
 @pytest.mark.nightly

@@ -18,6 +18,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
+from nextscale.infra.tables.tags import name_packs, select_packs
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
 from nextscale.packing.packs import Pack, Packs, open_packs, read_pack
@@ -101,10 +102,10 @@ def inspect_pack(
         ConfigError: If the pack is missing or damaged, the given tokenizer or vocabulary does not
             match it, or the page cannot be written.
     """
-    storage = Storage(workspace)
+    storage, table = select_packs(Storage(workspace), name)
     name = Tables.PACKS.name_in(name)
     output = storage.path(f"inspect-{name}-{number}.html") if output is None else output
-    record = _load_packs_record(storage, name)
+    record = _load_packs_record(storage, Tables.PACKS.name_in(table))
     html.check_page(output)
 
     values = _describe_pack(storage, record, number, MAX_IMAGES, tokenizer, vocabulary)
@@ -154,7 +155,7 @@ def _load_packs_record(storage: Storage, name: str) -> TableRecord:
 def _read_pack(storage: Storage, table: str, number: int) -> tuple[Packs, Pack]:
     """Return a table's packs and one of them. Raises ConfigError if it is missing or damaged."""
     try:
-        packs = open_packs(storage.path(table))
+        packs = open_packs(storage.path(name_packs(storage, table)))
         if not 0 <= number < packs.num_packs:
             raise ConfigError(f"{table} has no pack {number}: use 0 to {packs.num_packs - 1}")
         return packs, read_pack(packs, number)

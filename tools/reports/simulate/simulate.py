@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.tags import select_packs
 from nextscale.tools.pages import html
 from nextscale.tools.reports.simulate.lengths import TABLES, read_packs, read_table
 from nextscale.tools.reports.simulate.page import write_simulation
@@ -41,8 +42,8 @@ def simulate_packing(
         documents = read_table(source)
         page = f"{os.path.splitext(source)[0]}-simulation.html"
     else:
-        storage = Storage(workspace)
-        documents = read_packs(storage, Tables.PACKS.name_in(source))
+        storage, table = select_packs(Storage(workspace), source)
+        documents = read_packs(storage, Tables.PACKS.name_in(table))
         page = storage.path("simulation.html")
 
     html.check_page(output or page)
