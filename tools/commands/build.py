@@ -10,6 +10,7 @@ import typer
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.messages import echo
 from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.training.slurm import tasks_as_ranks
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -48,7 +49,7 @@ def _print_schema(is_set: bool) -> None:
         require_extras("tokenize")
         from nextscale.pipelines.recipes.schema import recipe_schema
 
-        print(json.dumps(recipe_schema(), indent=1))
+        echo(json.dumps(recipe_schema(), indent=1))
         raise typer.Exit
 
 
@@ -176,7 +177,7 @@ def doctor(
 
     status = 0
     for name, is_ok, text in run_checks(recipe, ray, overrides or ()):
-        print(f"{'ok' if is_ok else 'PROBLEM':<8} {name:<8} {text}", flush=True)
+        echo(f"{'ok' if is_ok else 'PROBLEM':<8} {name:<8} {text}")
         if not is_ok:
             status = 1
 
@@ -322,15 +323,15 @@ def run(
     )
     limit = describe_limit(dataset.storage, result.tables, started_unix_s)
     if limit:
-        print(limit)
+        echo(limit)
     if may_retry(result.funnel.items()):
         retry = shlex.join([recipe, *(overrides or ())])
-        print(f"To compute the failed samples again: nextscale workspace retry {retry}")
-    print(f"The tables are in {result.workspace}")
+        echo(f"To compute the failed samples again: nextscale workspace retry {retry}")
+    echo(f"The tables are in {result.workspace}")
     if result.packs:
-        print(f"The packs are in {result.packs}: read them with nextscale.open_packs")
+        echo(f"The packs are in {result.packs}: read them with nextscale.open_packs")
     if result.packs and dataset.train is None:
-        print("To train a model on them, first uncomment or add the recipe's `train` section.")
+        echo("To train a model on them, first uncomment or add the recipe's `train` section.")
         print_next("train", recipe, overrides=overrides)
     elif result.packs and until == "pack":
         print_next("train", recipe, overrides=overrides)
@@ -428,14 +429,14 @@ def export(
     for written in run_confirmed(write, yes):
         num_held_out = written.num_validation
         validation = f", {num_held_out:,} for validation" if num_held_out else ""
-        print(f"{written.num_examples:,} examples for training{validation}: {written.path}")
+        echo(f"{written.num_examples:,} examples for training{validation}: {written.path}")
         if written.num_left_out:
             advice = ". Without --images level, any size is exported" if images == "level" else ""
-            print(
+            echo(
                 f"{written.num_left_out:,} more pass the rules, but have no document: see "
                 f"`nextscale stats`{advice}"
             )
-        print(f"{written.path}/README.md describes them")
+        echo(f"{written.path}/README.md describes them")
 
 
 def _split_names(text: str) -> list[str]:

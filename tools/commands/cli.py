@@ -25,7 +25,7 @@ from typer.core import TyperCommand, TyperGroup
 from nextscale import __version__
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import reject_windows
-from nextscale.infra.plain_text import for_terminal
+from nextscale.infra.messages import echo, messages_about
 from nextscale.infra.standard_streams import tolerate_closed_streams
 from nextscale.infra.telemetry import without_telemetry
 from nextscale.infra.training.launcher import is_first_rank
@@ -34,6 +34,7 @@ from nextscale.tools.commands import build, edits, look, model, packs, workspace
 from nextscale.tools.commands.extras import require_for_command
 from nextscale.tools.commands.recipe_argument import (
     default_recipe,
+    find_subject,
     reject_folder,
     respell_workspace,
 )
@@ -93,14 +94,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     except typer.Exit as stop:  # The help or the version has been printed.
         return stop.exit_code
     except typer.TyperException as error:
-        print(f"{name}: {_usage_message(error, name)}", file=sys.stderr)
+        echo(f"{name}: {_usage_message(error, name)}", file=sys.stderr)
         return 2
     except NextscaleError as error:
-        print(f"{name}: {for_terminal(error)}", file=sys.stderr)
+        echo(f"{name}: {error}", file=sys.stderr)
         return 2
     except KeyboardInterrupt as interrupt:
         cause = "".join(interrupt.args)
-        print(f"\ninterrupted{cause}: run the same command again to resume", file=sys.stderr)
+        echo(f"\ninterrupted{cause}: run the same command again to resume", file=sys.stderr)
         return 130
 
 
@@ -133,7 +134,7 @@ def create_commands() -> TyperGroup:
 def _print_version(is_set: bool) -> None:
     """Handle ``--version``: print the version, and exit."""
     if is_set:
-        print(__version__)
+        echo(__version__)
         raise typer.Exit
 
 
@@ -249,7 +250,7 @@ class Command(TyperCommand):
             if isinstance(value, int | float) and value < 0:
                 raise ConfigError(f"--{option.replace('_', '-')} is {value}: use at least 0")
         name = ctx.command_path.removeprefix("nextscale ")
-        with explain_errors():
+        with messages_about(find_subject(ctx.params)), explain_errors():
             reject_folder(name, ctx.params)
             require_for_command(name, ctx.params)
             if name in ENDLESS:
@@ -290,7 +291,7 @@ class _Stderr(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         _Stderr.num_lines += 1
-        print(for_terminal(record.getMessage()), file=sys.stderr, flush=True)
+        echo(record.getMessage(), file=sys.stderr)
 
 
 def show_messages() -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Annotated
 
+from nextscale.infra.messages import echo
 from nextscale.tools.commands.options import (
     NumCpus,
     Overrides,
@@ -53,7 +54,7 @@ def find_subjects(
 
     dataset = load(recipe, overrides)
     count = find_subjects(dataset, Path(output), by, similarity, inputs, outputs, ray, num_cpus)
-    print(f"{output}: {count:,} candidates")
+    echo(f"{output}: {count:,} candidates")
     print_next("curate", "subjects", f"sources.found.path={Path(output).absolute()}")
 
 

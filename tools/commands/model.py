@@ -2,6 +2,7 @@
 
 from typing import Annotated, Literal
 
+from nextscale.infra.messages import echo
 from nextscale.tools.commands.options import argument, option, print_next
 
 HELP = "Use trained models: export, sample, evaluate, serve-rewards."
@@ -22,7 +23,7 @@ def export(
     from nextscale.trainer.export import export
 
     export(checkpoint, folder, getattr(torch, dtype))
-    print(f"The model is in {folder}")
+    echo(f"The model is in {folder}")
     print_next("model sample", folder, "a red bus")
 
 

@@ -4,6 +4,7 @@ import shlex
 import sys
 from typing import Annotated
 
+from nextscale.infra.messages import echo
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.tools.commands.options import (
     AllowEmpty,
@@ -100,7 +101,7 @@ def forget(
         lambda yes: forget_samples(datasets, request._replace(yes=yes), ray, num_cpus), yes
     )
     if dry_run:
-        print("nothing was removed, because of --dry-run", file=sys.stderr)
+        echo("nothing was removed, because of --dry-run", file=sys.stderr)
     elif is_gone:
         print_next("status", recipe, overrides=overrides)
     return 0 if is_gone else 1
@@ -150,7 +151,7 @@ def debug(
     from nextscale.tools.workspace.debug import debug_unit
 
     num_failed = debug_unit(load(recipe, overrides), table, unit, pdb)
-    print(f"unit {unit} of {table}: {num_failed} rows failed, no exception")
+    echo(f"unit {unit} of {table}: {num_failed} rows failed, no exception")
     print_next("run", recipe, overrides=overrides)
 
 
@@ -161,7 +162,7 @@ def compact(
     from nextscale.tools.workspace.compact import compact_dataset
 
     result = compact_dataset(load(recipe, overrides), ray, num_cpus, recipe)
-    print(f"The tables are in {result.workspace}")
+    echo(f"The tables are in {result.workspace}")
     print_next("workspace gc", "-w", result.workspace, "--dry-run")
 
 

@@ -21,6 +21,7 @@ from operator import or_
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.messages import echo
 from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.schema import UNCERTAIN_COPY
 from nextscale.infra.sql import catalog
@@ -175,14 +176,14 @@ def forget_samples(
 
 def _resume(datasets: Datasets, interrupted: Removal, request: Request, names: list[str]) -> bool:
     """Finish an interrupted takedown, and then the request if it selects other samples."""
-    print("an earlier request is not finished:")
+    echo("an earlier request is not finished:")
     is_complete = _carry_out(datasets, interrupted, request)
     is_repeated = request.where in interrupted.conditions and not names
     if is_repeated or not request.selects_samples:
         return is_complete
 
     removal = _select(datasets, request, names)
-    print("this request:")
+    echo("this request:")
     unfinished = None if request.dry_run else load_pending(datasets.storage)
     return _carry_out(datasets, removal | unfinished if unfinished else removal, request)
 
@@ -270,16 +271,16 @@ def _carry_out(datasets: Datasets, removal: Removal, request: Request) -> bool:
     _print_plan(storage, removal, places)
     gaps = list(_list_gaps(removal, [storage, *exports]))
     for gap in gaps:
-        print(f"warning: {gap}")
+        echo(f"warning: {gap}")
     if num_unread := datasets.count_unread():
-        print(
+        echo(
             f"warning: rules have rejected {num_unread:,} samples without reading them. Copies "
             "among them can never be used. To remove their keys and texts too, first "
             "run `nextscale curate` without the rules that need no media"
         )
     if request.dry_run:
         if removal.related and not request.keep_copies:
-            print("a takedown would stop: add --with-copies to include these, or --keep-copies")
+            echo("a takedown would stop: add --with-copies to include these, or --keep-copies")
         return not removal.untested
 
     forget(datasets, removal, places)
@@ -310,7 +311,7 @@ def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
     for source in sorted(removal.unreadable):
         yield (
             f"no image of source `{source}` can be read, so its copies are not found: restore its "
-            "files and run `nextscale curate` with its recipe before a takedown"
+            "files and curate it with its own recipe before a takedown"
         )
     for folder in image_logs.select_existing(removal.logs):
         yield f"a training has logged images of an affected dataset in {folder}: delete the folder"
@@ -319,22 +320,22 @@ def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
 
 def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
     """Print the samples of a takedown, where they are, and what it cannot reach."""
-    print(count_of(len(removal.samples), "samples"))
+    echo(count_of(len(removal.samples), "samples"))
     for name in sorted(removal.identical - removal.returning):
-        print(f"  includes the duplicate {name}")
+        echo(f"  includes the duplicate {name}")
     for name in sorted(removal.changed):
-        print(f"  includes {name}, which only met the condition earlier")
+        echo(f"  includes {name}, which only met the condition earlier")
     for name in sorted(removal.returning):
-        print(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
+        echo(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
     for name in sorted(removal.related - removal.returning):
-        print(f"  does not include {name}, which is a near-duplicate or shares a file")
+        echo(f"  does not include {name}, which is a near-duplicate or shares a file")
     for name in sorted(removal.uncertain):
-        print(f"  holds {name}, which may be a copy: a new `keep` admits it, and --ids removes it")
+        echo(f"  holds {name}, which may be a copy: a new `keep` admits it, and --ids removes it")
     for line in describe_removal(storage, removal, places):
-        print(line)
+        echo(line)
 
     if removal.unread:
-        print(
+        echo(
             f"warning: no run has scored {_shorten(removal.unread)}, so their near-duplicates are "
             "not recognised, and no copies at all if this recipe lacks their source. To find "
             "these too, first run `nextscale curate` with a subset and rules that admit them"
@@ -344,13 +345,13 @@ def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
 def _print_exports(storage: Storage, purges: list[ExportPurge]) -> None:
     """Print what the user still has to do about the exports."""
     for purge in purges:
-        print(
+        echo(
             f"{purge.export.root} keeps its other samples. The next `nextscale export` updates its "
             "README.md"
         )
     for export, exists in exports_elsewhere(storage).items():
         if not exists:
-            print(
+            echo(
                 f"not reached: the export that was written to {export.root}, but cannot be found "
                 "now"
             )
@@ -361,26 +362,26 @@ def _print_result(
 ) -> None:
     """Print what a finished takedown has achieved."""
     if num_versions:
-        print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
+        echo(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
     if removal.untested:
-        print("not complete: the samples that match are removed, but others could not be tested")
+        echo("not complete: the samples that match are removed, but others could not be tested")
     elif gaps:
-        print("not complete: the samples are removed, except from the places in the warnings")
+        echo("not complete: the samples are removed, except from the places in the warnings")
     elif is_verified:
-        print("removed: no file of the workspace contains an id, a key or a hash of the samples")
+        echo("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:
-        print("removed: from all versions of the tables, packs, answers, downloads and exports")
-        print("not searched: other files, such as your own. --verify searches all bytes")
-    print(f"not reached: {NOT_REACHED}")
+        echo("removed: from all versions of the tables, packs, answers, downloads and exports")
+        echo("not searched: other files, such as your own. --verify searches all bytes")
+    echo(f"not reached: {NOT_REACHED}")
 
 
 def _print_remains(datasets: Datasets, removal: Removal, request: Request) -> list[str]:
     """Search the whole workspace, and print and return the files that contain removed samples."""
     remains = find_remains(datasets.storage, removal, datasets.recognise_inputs(request.ids))
     for path in remains:
-        print(f"still contains a removed sample: {datasets.storage.path(path)}")
+        echo(f"still contains a removed sample: {datasets.storage.path(path)}")
     if remains:
-        print("not finished: delete these files or their samples, and run the command again")
+        echo("not finished: delete these files or their samples, and run the command again")
     return remains
 
 
@@ -503,7 +504,7 @@ def forget(recipe: Recipe | Datasets, removal: Removal, places: Places | None = 
     reread = removal.held | removal.held_contents
     takedown = forgotten.add(storage, removal.blocked, removal.images, reread)
     if removal.images:
-        print(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
+        echo(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
 
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():

@@ -442,7 +442,7 @@ def _name_samples(
         "SELECT arg_max(source || '/' || coalesce(table_row, key), _is_current) "
         f"FROM stored_samples WHERE sample_id IN (FROM ids) AND {condition} GROUP BY sample_id"
     )
-    return stored.select(sql, ids=ids)
+    return frozenset(map(one_line, stored.select(sql, ids=ids)))
 
 
 def _name_held(stored: Stored, ids: frozenset[str]) -> frozenset[str]:

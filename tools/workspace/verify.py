@@ -13,6 +13,7 @@ import duckdb
 
 from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.messages import echo
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
@@ -154,20 +155,20 @@ def verify_packs(
 
     if not shown:
         shards = "1 shard" if checked["shards"] == 1 else f"{checked['shards']:,} shards"
-        print(f"{title}: no errors found")
-        print(f"  the checksums of {checked['packs']:,} packs in {shards} match the index")
-        print("  the plan matches the index and the tokens")
+        echo(f"{title}: no errors found")
+        echo(f"  the checksums of {checked['packs']:,} packs in {shards} match the index")
+        echo("  the plan matches the index and the tokens")
         if checked["documents"]:
-            print(f"  {checked['documents']:,} packed documents are equal to their tokens")
+            echo(f"  {checked['documents']:,} packed documents are equal to their tokens")
         else:
-            print("  the packs were updated in place, so their documents were not compared")
+            echo("  the packs were updated in place, so their documents were not compared")
         return 0
 
-    print(f"{title}: {len(shown) + num_hidden:,} errors")
+    echo(f"{title}: {len(shown) + num_hidden:,} errors")
     for error in shown:
-        print(f"  {error}")
+        echo(f"  {error}")
     if num_hidden:
-        print(f"  … and {num_hidden:,} more")
+        echo(f"  … and {num_hidden:,} more")
     return 1
 
 

@@ -296,7 +296,7 @@ def test_an_endpoint_that_does_not_answer_stops_the_run(capsys, recipe):
 
 def test_a_command_reports_a_missing_section_or_an_earlier_step(capsys, recipe):
     assert "does not have a `tokenize` section" in error_of(capsys, "pack", recipe())
-    assert "run `nextscale curate` first" in error_of(capsys, "workspace", "compact", recipe())
+    assert "run `nextscale curate" in error_of(capsys, "workspace", "compact", recipe())
 
 
 def test_missing_weights_are_reported_before_any_work(capsys, recipe, tmp_path):

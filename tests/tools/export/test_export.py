@@ -220,7 +220,7 @@ def test_resized_images_are_grouped_by_size_and_described_in_the_card(expected):
     [
         (["--scores", "clarty"], "choose from"),
         (["--by-size"], "add --images level"),
-        (["documents.level=128"], "run `nextscale curate photos.yaml` first"),
+        (["documents.level=128"], "`nextscale curate photos.yaml documents.level=128`"),
     ],
 )
 @pytest.mark.usefixtures("expected")

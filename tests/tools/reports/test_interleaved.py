@@ -86,7 +86,7 @@ def test_a_mixture_is_shown_as_its_shares_and_the_documents_of_one_pack(server):
     components = [{"name": name, "recipe": path, "share": 0.5} for name, path in recipes.items()]
     mixture = {"kind": "mixture", "name": "both", "workspace": "workspace"}
     Path("both.yaml").write_text(json.dumps(mixture | {"components": components}))
-    assert "run `nextscale pack`" in command("report", "both.yaml", status=2)
+    assert "run `nextscale pack both.yaml`" in command("report", "both.yaml", status=2)
 
     assert "nextscale report both.yaml" in command("pack", "both.yaml")
     page = read_report("both.yaml")
