@@ -4,12 +4,13 @@ import json
 import pkgutil
 import shlex
 import time
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.messages import echo
 from nextscale.infra.training.launcher import is_first_rank
 from nextscale.infra.training.slurm import tasks_as_ranks
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -48,7 +49,7 @@ def _print_schema(is_set: bool) -> None:
         require_extras("tokenize")
         from nextscale.pipelines.recipes.schema import recipe_schema
 
-        print(json.dumps(recipe_schema(), indent=1))
+        echo(json.dumps(recipe_schema(), indent=1))
         raise typer.Exit
 
 
@@ -176,7 +177,7 @@ def doctor(
 
     status = 0
     for name, is_ok, text in run_checks(recipe, ray, overrides or ()):
-        print(f"{'ok' if is_ok else 'PROBLEM':<8} {name:<8} {text}", flush=True)
+        echo(f"{'ok' if is_ok else 'PROBLEM':<8} {name:<8} {text}")
         if not is_ok:
             status = 1
 
@@ -322,15 +323,15 @@ def run(
     )
     limit = describe_limit(dataset.storage, result.tables, started_unix_s)
     if limit:
-        print(limit)
+        echo(limit)
     if may_retry(result.funnel.items()):
         retry = shlex.join([recipe, *(overrides or ())])
-        print(f"To compute the failed samples again: nextscale workspace retry {retry}")
-    print(f"The tables are in {result.workspace}")
+        echo(f"To compute the failed samples again: nextscale workspace retry {retry}")
+    echo(f"The tables are in {result.workspace}")
     if result.packs:
-        print(f"The packs are in {result.packs}: read them with nextscale.open_packs")
+        echo(f"The packs are in {result.packs}: read them with nextscale.open_packs")
     if result.packs and dataset.train is None:
-        print("To train a model on them, first uncomment or add the recipe's `train` section.")
+        echo("To train a model on them, first uncomment or add the recipe's `train` section.")
         print_next("train", recipe, overrides=overrides)
     elif result.packs and until == "pack":
         print_next("train", recipe, overrides=overrides)
@@ -398,36 +399,44 @@ def export(
     num_cpus: NumCpus = None,
     yes: Yes = False,
 ) -> None:
-    """Write the kept samples in the formats that other trainers read."""
+    """Write the kept samples in the formats that other trainers read.
+
+    For a mixture, write one export for each component, with the samples that its packs have.
+    """
     from nextscale.tools.export.export import Export, export_dataset
 
-    def write(yes: bool) -> Export:
-        return export_dataset(
-            load(recipe, overrides),
-            format,
-            output=output,
-            images=images,
-            by_size=by_size,
-            one_caption=one_caption,
-            fields=None if fields is None else _split_names(fields),
-            scores=_split_names(scores or ""),
-            seed=seed,
-            ray_address=ray,
-            num_cpus=num_cpus,
-            yes=yes,
-            name=recipe,
-        )
+    options: dict[str, Any] = {
+        "format": format,
+        "output": output,
+        "images": images,
+        "by_size": by_size,
+        "one_caption": one_caption,
+        "fields": None if fields is None else _split_names(fields),
+        "scores": _split_names(scores or ""),
+        "seed": seed,
+        "ray_address": ray,
+        "num_cpus": num_cpus,
+        "name": recipe,
+    }
 
-    written = run_confirmed(write, yes)
-    validation = f", {written.num_validation:,} for validation" if written.num_validation else ""
-    print(f"{written.num_examples:,} examples for training{validation}: {written.path}")
-    if written.num_left_out:
-        advice = ". Without --images level, any size is exported" if images == "level" else ""
-        print(
-            f"{written.num_left_out:,} more pass the rules, but have no document: see `nextscale "
-            f"stats`{advice}"
-        )
-    print(f"{written.path}/README.md describes them")
+    def write(yes: bool) -> list[Export]:
+        if check_kind(recipe, "dataset", "mixture") == "dataset":
+            return [export_dataset(load(recipe, overrides), yes=yes, **options)]
+        from nextscale.tools.export.mixture import export_mixture
+
+        return export_mixture(*load_mixture(recipe, overrides), yes=yes, **options)
+
+    for written in run_confirmed(write, yes):
+        num_held_out = written.num_validation
+        validation = f", {num_held_out:,} for validation" if num_held_out else ""
+        echo(f"{written.num_examples:,} examples for training{validation}: {written.path}")
+        if written.num_left_out:
+            advice = ". Without --images level, any size is exported" if images == "level" else ""
+            echo(
+                f"{written.num_left_out:,} more pass the rules, but have no document: see "
+                f"`nextscale stats`{advice}"
+            )
+        echo(f"{written.path}/README.md describes them")
 
 
 def _split_names(text: str) -> list[str]:

@@ -4,6 +4,8 @@ import shlex
 import sys
 from typing import Annotated
 
+from nextscale.infra.messages import echo
+from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.tools.commands.options import (
     AllowEmpty,
     DryRun,
@@ -15,6 +17,7 @@ from nextscale.tools.commands.options import (
     argument,
     exit_status,
     load,
+    load_mixture,
     option,
     print_lines,
     print_next,
@@ -76,21 +79,29 @@ def forget(
 ) -> int:
     """Remove samples from all tables and packs, for a takedown request.
 
-    The samples also stay out of later runs, but the source files are not changed. Without --where
-    and --ids, an interrupted takedown resumes. The exit status is 1 if --where cannot test some
-    stored samples, or if --verify finds one of the samples in a file.
+    The recipe may be a mixture. The samples also stay out of later runs, but the source files are
+    not changed. Without --where and --ids, an interrupted takedown resumes. The exit status is 1 if
+    --where cannot test some stored samples, or if --verify finds one of the samples in a file.
     """
+    from nextscale.tools.forget.datasets import Datasets
     from nextscale.tools.forget.forget import Request, forget_samples
 
     request = Request(
         where, ids, with_copies=with_copies, dry_run=dry_run, verify=verify, keep_copies=keep_copies
     )
-    loaded = load(recipe, overrides)
+    if check_kind(recipe, "dataset", "mixture") == "mixture":
+        from nextscale.pipelines.mixtures.recipe import load_all_datasets
+
+        mixture, folder = load_mixture(recipe, overrides)
+        datasets = Datasets(mixture.storage, tuple(load_all_datasets(mixture, folder)))
+    else:
+        dataset = load(recipe, overrides)
+        datasets = Datasets(dataset.storage, (dataset,))
     is_gone = run_confirmed(
-        lambda yes: forget_samples(loaded, request._replace(yes=yes), ray, num_cpus), yes
+        lambda yes: forget_samples(datasets, request._replace(yes=yes), ray, num_cpus), yes
     )
     if dry_run:
-        print("nothing was removed, because of --dry-run", file=sys.stderr)
+        echo("nothing was removed, because of --dry-run", file=sys.stderr)
     elif is_gone:
         print_next("status", recipe, overrides=overrides)
     return 0 if is_gone else 1
@@ -140,7 +151,7 @@ def debug(
     from nextscale.tools.workspace.debug import debug_unit
 
     num_failed = debug_unit(load(recipe, overrides), table, unit, pdb)
-    print(f"unit {unit} of {table}: {num_failed} rows failed, no exception")
+    echo(f"unit {unit} of {table}: {num_failed} rows failed, no exception")
     print_next("run", recipe, overrides=overrides)
 
 
@@ -151,7 +162,7 @@ def compact(
     from nextscale.tools.workspace.compact import compact_dataset
 
     result = compact_dataset(load(recipe, overrides), ray, num_cpus, recipe)
-    print(f"The tables are in {result.workspace}")
+    echo(f"The tables are in {result.workspace}")
     print_next("workspace gc", "-w", result.workspace, "--dry-run")
 
 

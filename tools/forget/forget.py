@@ -13,17 +13,19 @@ that search to show that the steps are complete.
 
 import io
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import reduce
+from operator import or_
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.messages import echo
 from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.schema import UNCERTAIN_COPY
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
-from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, image_logs, leases
@@ -49,7 +51,6 @@ from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.formats.file_types import table_kind
 from nextscale.pipelines.sources.formats.text_tables import read_rows
-from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.stages.pack.remove_documents import affected_packs, erase_documents
 from nextscale.pipelines.summary.subset import stored_subsets
 from nextscale.pipelines.withdraw.blocked_data import withdraw_samples
@@ -65,6 +66,7 @@ from nextscale.pipelines.withdraw.purge_packs import (
     unfinished_files,
 )
 from nextscale.tools.forget.condition import METADATA
+from nextscale.tools.forget.datasets import Datasets
 from nextscale.tools.forget.proof import find_remains
 from nextscale.tools.forget.purge_answers import (
     AffectedAnswers,
@@ -86,6 +88,7 @@ from nextscale.tools.forget.purge_traces import (
 )
 from nextscale.tools.forget.purge_versions import purge_request, purge_versions
 from nextscale.tools.forget.removal import Removal, load_pending, select_samples
+from nextscale.tools.forget.tombstones import mark_in_tags
 from nextscale.tools.pages.html import is_own_page
 from nextscale.tools.reports.search import index
 
@@ -131,12 +134,15 @@ class Places:
 
 
 def forget_samples(
-    recipe: Recipe, request: Request, ray_address: str | None = None, num_cpus: int | None = None
+    recipe: Recipe | Datasets,
+    request: Request,
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
 ) -> bool:
     """Carry out a takedown in a workspace and its exports, and print each step.
 
     Args:
-        recipe: A recipe of the workspace. The samples are removed from all datasets in it.
+        recipe: One or more recipes of the workspace. The samples leave all datasets in it.
         request: The samples to remove, and how to treat their copies.
         ray_address: The address of a Ray cluster to run on. By default, this machine is used.
         num_cpus: The number of CPUs to use on this machine.
@@ -153,47 +159,52 @@ def forget_samples(
     if request.with_copies and request.keep_copies:
         raise ConfigError("--with-copies and --keep-copies contradict each other: remove one")
     storage = recipe.storage
+    datasets = recipe if isinstance(recipe, Datasets) else Datasets(storage, (recipe,))
     storage.require_current()
     open_workspace(storage.root)  # Otherwise, the lock would create a mistyped workspace.
     lock = nullcontext() if request.dry_run else leases.lock_workspace(storage)
-    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
+    with lazy_session(ray_address, num_cpus, wait_s=datasets.wait_s):
         if not request.dry_run:
             upgrade_workspace(storage, parallel_map)
         with lock:
             names = _read_names(request.ids) if request.ids else []
             interrupted = load_pending(storage)
             if interrupted is None:
-                return _carry_out(recipe, _select(recipe, request, names), request)
-            return _resume(recipe, interrupted, request, names)
+                return _carry_out(datasets, _select(datasets, request, names), request)
+            return _resume(datasets, interrupted, request, names)
 
 
-def _resume(recipe: Recipe, interrupted: Removal, request: Request, names: list[str]) -> bool:
+def _resume(datasets: Datasets, interrupted: Removal, request: Request, names: list[str]) -> bool:
     """Finish an interrupted takedown, and then the request if it selects other samples."""
-    print("an earlier request is not finished:")
-    is_complete = _carry_out(recipe, interrupted, request)
+    echo("an earlier request is not finished:")
+    is_complete = _carry_out(datasets, interrupted, request)
     is_repeated = request.where in interrupted.conditions and not names
     if is_repeated or not request.selects_samples:
         return is_complete
 
-    removal = _select(recipe, request, names)
-    print("this request:")
-    unfinished = None if request.dry_run else load_pending(recipe.storage)
-    return _carry_out(recipe, removal | unfinished if unfinished else removal, request)
+    removal = _select(datasets, request, names)
+    echo("this request:")
+    unfinished = None if request.dry_run else load_pending(datasets.storage)
+    return _carry_out(datasets, removal | unfinished if unfinished else removal, request)
 
 
-def _select(recipe: Recipe, request: Request, names: list[str]) -> Removal:
+def _select(datasets: Datasets, request: Request, names: list[str]) -> Removal:
     """Return the samples of a request. Raises the errors of `forget_samples`."""
     if request.where is None and not names:
         raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
-    removal = select_samples(
-        recipe.storage,
-        request.where,
-        names,
-        with_copies=request.with_copies,
-        keep_copies=request.keep_copies,
-        dataset=recipe.dataset,
-        sources=recipe.sources,
+    removals = (
+        select_samples(
+            datasets.storage,
+            request.where,
+            names,
+            with_copies=request.with_copies,
+            keep_copies=request.keep_copies,
+            dataset=dataset,
+            sources=datasets.sources,
+        )
+        for dataset in datasets.with_distinct_scores()
     )
+    removal = reduce(or_, removals)
     if not removal.samples:
         advice = _describe_untested(removal) if removal.untested else METADATA
         raise ConfigError(f"no sample matches: nothing was removed. {advice}")
@@ -246,13 +257,13 @@ def _describe_untested(removal: Removal) -> str:
     )
 
 
-def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
+def _carry_out(datasets: Datasets, removal: Removal, request: Request) -> bool:
     """Print what a takedown affects, and remove it unless this is a dry run.
 
     Returns False if some samples could not be tested, or if verification still finds a sample. In
     the second case, the takedown stays pending.
     """
-    storage = recipe.storage
+    storage = datasets.storage
     places = find_places(storage, removal)
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
     read_tables = (table for table, files in places.rows.items() if files)
@@ -260,19 +271,19 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     _print_plan(storage, removal, places)
     gaps = list(_list_gaps(removal, [storage, *exports]))
     for gap in gaps:
-        print(f"warning: {gap}")
-    if num_unread := _count_unread(recipe):
-        print(
+        echo(f"warning: {gap}")
+    if num_unread := datasets.count_unread():
+        echo(
             f"warning: rules have rejected {num_unread:,} samples without reading them. Copies "
             "among them can never be used. To remove their keys and texts too, first "
             "run `nextscale curate` without the rules that need no media"
         )
     if request.dry_run:
         if removal.related and not request.keep_copies:
-            print("a takedown would stop: add --with-copies to include these, or --keep-copies")
+            echo("a takedown would stop: add --with-copies to include these, or --keep-copies")
         return not removal.untested
 
-    forget(recipe, removal, places)
+    forget(datasets, removal, places)
     purge_exports(places.exports, removal.samples)
     _print_exports(storage, places.exports)
     purge_hashes(storage, removal.samples, removal.hashes)
@@ -280,12 +291,12 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
 
     # Once a verification has failed, only a successful one can finish the takedown.
     must_verify = request.verify or bool(removal.remains)
-    remains = _print_remains(recipe, removal, request) if must_verify else []
+    remains = _print_remains(datasets, removal, request) if must_verify else []
     if remains:
         replace(removal, remains=frozenset(remains)).save(storage)
         return False
 
-    num_versions = purge_versions(storage, exports, _input_test(recipe, request.ids))
+    num_versions = purge_versions(storage, exports, datasets.recognise_inputs(request.ids))
     # The pending takedown's file contains the ids, so delete it and its old S3 versions too.
     storage.remove(forgotten.PENDING)
     purge_request(storage)
@@ -300,51 +311,31 @@ def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
     for source in sorted(removal.unreadable):
         yield (
             f"no image of source `{source}` can be read, so its copies are not found: restore its "
-            "files and run `nextscale curate` with its recipe before a takedown"
+            "files and curate it with its own recipe before a takedown"
         )
     for folder in image_logs.select_existing(removal.logs):
         yield f"a training has logged images of an affected dataset in {folder}: delete the folder"
     yield from filter(None, map(describe_kept_versions, stores))
 
 
-def _count_unread(recipe: Recipe) -> int:
-    """Return how many samples an early rule has kept the recipe's runs from reading."""
-    if not recipe.decide.early_rules:
-        return 0
-    with catalog.connect(recipe.storage, query="scores decisions", dataset=recipe.dataset) as con:
-        views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
-        groups = [
-            name for name in views if name.startswith("scores_") and name != "scores_blocklist"
-        ]
-        if "decisions" not in views or not groups:
-            return 0
-        scored = " UNION ALL ".join(f"SELECT sample_id FROM {quote(name)}" for name in groups)
-        [(count,)] = con.execute(
-            f"SELECT count(*) FROM decisions ANTI JOIN ({scored}) USING (sample_id) "
-            "WHERE dataset = ? AND list_contains(?, split_part(reason, ':', 1))",
-            [recipe.dataset, [rule.name for rule in recipe.decide.early_rules]],
-        ).fetchall()
-    return int(count)
-
-
 def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
     """Print the samples of a takedown, where they are, and what it cannot reach."""
-    print(count_of(len(removal.samples), "samples"))
+    echo(count_of(len(removal.samples), "samples"))
     for name in sorted(removal.identical - removal.returning):
-        print(f"  includes the duplicate {name}")
+        echo(f"  includes the duplicate {name}")
     for name in sorted(removal.changed):
-        print(f"  includes {name}, which only met the condition earlier")
+        echo(f"  includes {name}, which only met the condition earlier")
     for name in sorted(removal.returning):
-        print(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
+        echo(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
     for name in sorted(removal.related - removal.returning):
-        print(f"  does not include {name}, which is a near-duplicate or shares a file")
+        echo(f"  does not include {name}, which is a near-duplicate or shares a file")
     for name in sorted(removal.uncertain):
-        print(f"  holds {name}, which may be a copy: a new `keep` admits it, and --ids removes it")
+        echo(f"  holds {name}, which may be a copy: a new `keep` admits it, and --ids removes it")
     for line in describe_removal(storage, removal, places):
-        print(line)
+        echo(line)
 
     if removal.unread:
-        print(
+        echo(
             f"warning: no run has scored {_shorten(removal.unread)}, so their near-duplicates are "
             "not recognised, and no copies at all if this recipe lacks their source. To find "
             "these too, first run `nextscale curate` with a subset and rules that admit them"
@@ -354,13 +345,13 @@ def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
 def _print_exports(storage: Storage, purges: list[ExportPurge]) -> None:
     """Print what the user still has to do about the exports."""
     for purge in purges:
-        print(
+        echo(
             f"{purge.export.root} keeps its other samples. The next `nextscale export` updates its "
             "README.md"
         )
     for export, exists in exports_elsewhere(storage).items():
         if not exists:
-            print(
+            echo(
                 f"not reached: the export that was written to {export.root}, but cannot be found "
                 "now"
             )
@@ -371,46 +362,27 @@ def _print_result(
 ) -> None:
     """Print what a finished takedown has achieved."""
     if num_versions:
-        print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
+        echo(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
     if removal.untested:
-        print("not complete: the samples that match are removed, but others could not be tested")
+        echo("not complete: the samples that match are removed, but others could not be tested")
     elif gaps:
-        print("not complete: the samples are removed, except from the places in the warnings")
+        echo("not complete: the samples are removed, except from the places in the warnings")
     elif is_verified:
-        print("removed: no file of the workspace contains an id, a key or a hash of the samples")
+        echo("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:
-        print("removed: from all versions of the tables, packs, answers, downloads and exports")
-        print("not searched: other files, such as your own. --verify searches all bytes")
-    print(f"not reached: {NOT_REACHED}")
+        echo("removed: from all versions of the tables, packs, answers, downloads and exports")
+        echo("not searched: other files, such as your own. --verify searches all bytes")
+    echo(f"not reached: {NOT_REACHED}")
 
 
-def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[str]:
+def _print_remains(datasets: Datasets, removal: Removal, request: Request) -> list[str]:
     """Search the whole workspace, and print and return the files that contain removed samples."""
-    remains = find_remains(recipe.storage, removal, _input_test(recipe, request.ids))
+    remains = find_remains(datasets.storage, removal, datasets.recognise_inputs(request.ids))
     for path in remains:
-        print(f"still contains a removed sample: {recipe.storage.path(path)}")
+        echo(f"still contains a removed sample: {datasets.storage.path(path)}")
     if remains:
-        print("not finished: delete these files or their samples, and run the command again")
+        echo("not finished: delete these files or their samples, and run the command again")
     return remains
-
-
-def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
-    """Return a predicate for the full paths of the user's inputs, which a takedown leaves alone.
-
-    The inputs are the sources, the blocklists, and the files with overrides and requested ids.
-    """
-    source_tests = [is_in_source(source) for source in recipe.sources]
-    list_paths = [ids_file] if ids_file else []
-    if recipe.overrides:
-        list_paths.append(recipe.overrides)
-    if recipe.blocklist:
-        list_paths += recipe.blocklist.paths
-    list_files = {Storage(path).root for path in list_paths}
-
-    def is_input(path: str) -> bool:
-        return path in list_files or any(is_inside(path) for is_inside in source_tests)
-
-    return is_input
 
 
 def _read_names(path: str) -> list[str]:
@@ -519,7 +491,7 @@ def _derived_files(
         yield path, "temporary file of a killed run"
 
 
-def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> None:
+def forget(recipe: Recipe | Datasets, removal: Removal, places: Places | None = None) -> None:
     """Remove samples from a workspace, except from its exports, and block them in later runs.
 
     The caller must hold `leases.lock_workspace`. ``places`` is the result of `find_places`, which
@@ -532,13 +504,14 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     reread = removal.held | removal.held_contents
     takedown = forgotten.add(storage, removal.blocked, removal.images, reread)
     if removal.images:
-        print(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
+        echo(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
 
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():
         for path in filter(has_known_rows, affected):
             blank_rows(storage, path, affected[path])
         others = {path: rows for path, rows in affected.items() if not has_known_rows(path)}
+        mark_in_tags(storage, table, removal, others)
         replaced_files |= purge_table(storage, table, removal, others)
     for path in places.others:  # These files cannot be filtered by id (see `_derived_files`).
         storage.remove(path)
