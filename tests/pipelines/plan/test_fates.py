@@ -9,7 +9,7 @@ import pytest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.tools.reports.outdated_packs import describe_outdated, find_outdated
-from tests.pipelines.projects import COPY_RULE, command, save_image, save_recipe, save_rows
+from tests.pipelines.projects import COPY_RULE, command, save_image, save_recipe, save_rows, select
 
 MOSAIC = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "pack": {}}
 SCORE = "(metadata->>'score')::DOUBLE"
@@ -163,3 +163,15 @@ def test_since_shows_each_passage_of_a_long_setting_that_differs():
     assert re.search(r"word79', 'word80', 'word81.* -> .*word79', 'middle', 'word81", middle)
     assert end.endswith('AND true"')
     assert max(len(middle), len(end)) < 300
+
+
+def test_a_copy_that_a_person_keeps_is_not_counted_against_the_drop_of_its_original():
+    for name, side in (("original", 96), ("kept", 80), ("other", 64)):
+        save_image(f"pool/{name}.png", 0, side=side, caption="Colours")
+    Path("overrides.csv").write_text("original.png,drop\nkept.png,keep\n")
+    command("curate", save_recipe("pool", overrides="overrides.csv"))
+    assert select("SELECT key, status, len(failed_rules) FROM results") == [
+        ("kept.png", "kept", 0),
+        ("original.png", "rejected", 1),
+        ("other.png", "rejected", 1),
+    ]
