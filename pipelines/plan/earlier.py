@@ -12,6 +12,8 @@ from nextscale.pipelines.recipes.recipe import MAX_LOST
 
 ALLOWED_LOSS = "max_lost"
 """The metadata key of documents for the fraction that their run was allowed to lose."""
+DECIDED = "decisions_version"
+"""The metadata key of documents for the version of the decisions that they were built from."""
 TURNOVER = 0.05
 """In each run, new samples make up for a loss of up to this fraction of the dataset."""
 
@@ -33,10 +35,17 @@ def list_earlier(storage: Storage, current: TableRecord, max_lost: float) -> lis
             break
         versions.append(record)
 
-    # A mixture switches between versions of other levels, which is no run.
-    distinct = list({record.fingerprint: record for record in versions}.values())
+    # One run of a mixture writes several versions, for its levels and for its growing prefixes.
+    by_run: dict[str, list[TableRecord]] = {}
+    for record in versions:
+        by_run.setdefault(record.metadata.get(DECIDED, record.fingerprint), []).append(record)
+    distinct = [max(records, key=_count_documents) for records in by_run.values()]
     earlier = [Earlier(record, number + 1) for number, record in enumerate(distinct) if number]
     if not earlier:
         return []
-    largest = max(reversed(earlier), key=lambda item: item.record.num_rows - item.record.num_failed)
+    largest = max(reversed(earlier), key=lambda item: _count_documents(item.record))
     return [earlier[-1]] if largest is earlier[-1] else [earlier[-1], largest]
+
+
+def _count_documents(record: TableRecord) -> int:
+    return record.num_rows - record.num_failed

@@ -13,7 +13,7 @@ from nextscale.pipelines.engine.table import Table, materialize, reuse_stored, s
 from nextscale.pipelines.engine.unread import has_recovered_rows
 from nextscale.pipelines.plan import losses
 from nextscale.pipelines.plan.changes import REMOVE, Change, approve
-from nextscale.pipelines.plan.earlier import ALLOWED_LOSS
+from nextscale.pipelines.plan.earlier import ALLOWED_LOSS, DECIDED
 from nextscale.pipelines.plan.plan import Plan, count_samples
 from nextscale.pipelines.plan.redone import plan_new_settings
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -93,6 +93,8 @@ class Guard:
                 table = table.with_max_failed(recipe.max_failed)
             if isinstance(table, Phase) and has_new_documents:
                 metadata = table.metadata | {ALLOWED_LOSS: self.plan.allowed_loss}
+                if decisions := self.plan.records.get(Tables.DECISIONS.of(recipe.dataset)):
+                    metadata[DECIDED] = decisions.version
                 table = replace(table, metadata=metadata)
             record = materialize(storage, table, retry, costs)
         if isinstance(table, Phase) and not retry and has_recovered_rows(storage, table, record):

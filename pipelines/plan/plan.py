@@ -337,9 +337,10 @@ def count_samples(
             num_renamed = min(num_absent, count_renamed(con, storage, output, after, unscored))
 
     left_out = f"are left out, mostly for `{reason}`" if reason else "are left out"
+    absent = "are no longer in its sources" if is_certain else "are in missing or smaller files"
     causes = {
         "have new names": num_renamed,
-        "are no longer in its sources": num_absent - num_renamed,
+        absent: num_absent - num_renamed,
         left_out: num_lost - num_absent,
     }
     yield Change(

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import CONTENT_HASHES
+from nextscale.infra.schema import CONTENT_HASHES, PATH_HASH_PREFIX
 from nextscale.infra.sql.contents import select_contents
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
@@ -22,6 +22,18 @@ from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 
 BATCH_ROWS = 64
+# A placeholder that has overwritten several files does not make one the new name of another.
+_WITHOUT_PLACEHOLDERS = f"""
+    WITH changed AS (
+        FROM (
+            SELECT DISTINCT sample_id, content_hash FROM all_contents
+            WHERE NOT starts_with(content_hash, '{PATH_HASH_PREFIX}')
+        ) QUALIFY count(*) OVER (PARTITION BY sample_id) > 1
+    ), placeholders AS (
+        FROM changed QUALIFY count(*) OVER (PARTITION BY content_hash) > 1
+    )
+    FROM all_contents ANTI JOIN placeholders USING (sample_id, content_hash)
+"""
 
 
 def count_renamed(
@@ -40,7 +52,8 @@ def count_renamed(
         after: The state after the run.
         unscored: The sources whose samples may not have hashes yet, with their tables.
     """
-    con.execute(f"CREATE OR REPLACE TEMP VIEW contents AS {_select_all_contents(storage)}")
+    con.execute(f"CREATE OR REPLACE TEMP VIEW all_contents AS {_select_all_contents(storage)}")
+    con.execute(f"CREATE OR REPLACE TEMP TABLE contents AS {_WITHOUT_PLACEHOLDERS}")
     deleted = f"FROM fates WHERE was_kept AND fate = '{Fate.DELETED}'"
     # A clip that is cut differently still has its footage.
     [(count,)] = con.execute(f"""

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,37 @@ def test_a_rule_about_duplicates_excuses_no_accident_even_if_samples_arrive(acci
     else:
         write_notes(range(20 + num_new), score=lambda number: int(number >= 15))
     assert "would lose 15 of its 20 samples" in command(*NIGHTLY, status=2)
+
+
+def test_a_refused_placeholder_does_not_turn_later_deletions_into_renames():
+    write_notes(range(20))
+    write_recipe({"name": "rule", "keep": "NOT exact_duplicate"}, duplicates={})
+    command(*NIGHTLY)
+    write_notes(range(20), text=lambda number: "Forbidden" if number < 16 else f"Note {number}")
+    command(*NIGHTLY, status=2)
+    write_notes(range(20))
+    command(*NIGHTLY)
+
+    write_notes(range(8, 20))
+    assert "would lose 8 of its 20 samples" in command(*NIGHTLY, "--yes", status=2)
+
+
+def test_the_rounds_of_a_mixture_count_as_one_run_when_losses_add_up():
+    components = [{"name": "notes", "recipe": "notes.yaml", "share": 1}]
+    components.append({"name": "pool", "recipe": "pool.yaml", "share": 1000})
+    mixture = {"kind": "mixture", "name": "mix", "workspace": "workspace", "components": components}
+    Path("mix.yaml").write_text(json.dumps(mixture))
+    write_notes(range(200))
+    write_recipe()
+    save_recipe("pool", **MOSAIC)
+
+    for night in range(3):
+        shutil.rmtree("pool", ignore_errors=True)
+        for number in range(4 * night, 20 + 4 * night):
+            save_image(f"pool/{number}.png", number, caption="Hues")
+        output = command("pack", "mix.yaml", status=2 if night == 2 else 0)
+    assert "would lose 6 of its 20 samples" in output
+    assert "in this run and the 1 before it" in output
 
 
 def test_scores_that_swap_a_ranking_are_a_loss_but_a_new_ranking_is_none():
