@@ -18,6 +18,32 @@ DEVIATION_FRACTION = 0.01  # The mixture's deviation is measured over this fract
 MIN_DEVIATION_PACKS = 100  # The deviation is measured over at least this many packs.
 
 
+def count_packs_per_run(num_packs: int) -> int:
+    """Return the smallest power of two with which `MAX_RUNS` runs cover all packs."""
+    return 1 << max(ceil_div(num_packs, MAX_RUNS) - 1, 0).bit_length()
+
+
+def measure_deviation(run_tokens: Int64, num_packs: int, target_fractions: Float64) -> Float64:
+    """Return `PlanSummary.deviation`, given the tokens [`MAX_RUNS`, components] of each run."""
+    num_components = len(target_fractions)
+    if not num_packs:
+        return np.zeros(num_components)
+
+    # Tokens are only recorded per run of consecutive packs, so the window moves by whole runs.
+    packs_per_run = count_packs_per_run(num_packs)
+    num_runs = ceil_div(num_packs, packs_per_run)
+    window_packs = max(math.ceil(DEVIATION_FRACTION * num_packs), MIN_DEVIATION_PACKS)
+    window_runs = ceil_div(min(window_packs, num_packs), packs_per_run)
+
+    zero = np.zeros((1, num_components), np.int64)
+    prefix_sums = np.concatenate([zero, np.cumsum(run_tokens[:num_runs], axis=0)])
+    window_tokens = prefix_sums[window_runs:] - prefix_sums[:-window_runs]
+    window_tokens = window_tokens[window_tokens.any(axis=1)]  # A takedown may have emptied packs.
+    fractions = window_tokens / window_tokens.sum(axis=1, keepdims=True)
+    deviation: Float64 = np.abs(fractions - target_fractions).max(axis=0, initial=0)
+    return deviation
+
+
 class PlanSummary:
     """Statistics of the tables that `packing.plan.plan_windows` yields, in constant memory."""
 
@@ -109,28 +135,14 @@ class PlanSummary:
         The window slides over consecutive packs. It covers `DEVIATION_FRACTION` of all packs, but
         at least `MIN_DEVIATION_PACKS`, or all packs if there are fewer.
         """
-        num_components = len(self.target_fractions)
-        if not self.num_packs:
-            return np.zeros(num_components)
-
-        # Tokens are only recorded per run of consecutive packs, so the window moves by whole runs.
-        num_runs = ceil_div(self.num_packs, self._packs_per_run)
-        window_packs = max(math.ceil(DEVIATION_FRACTION * self.num_packs), MIN_DEVIATION_PACKS)
-        window_runs = ceil_div(min(window_packs, self.num_packs), self._packs_per_run)
-
-        zero = np.zeros((1, num_components), np.int64)
-        prefix_sums = np.concatenate([zero, np.cumsum(self._run_tokens[:num_runs], axis=0)])
-        window_tokens = prefix_sums[window_runs:] - prefix_sums[:-window_runs]
-        fractions = window_tokens / window_tokens.sum(axis=1, keepdims=True)
-        deviation: Float64 = np.abs(fractions - self.target_fractions).max(axis=0)
-        return deviation
+        return measure_deviation(self._run_tokens, self.num_packs, self.target_fractions)
 
     def _add_mixture(self, pack: Int64, tokens: Int64, component: NDArray[np.int16]) -> None:
         """Add the documents' tokens to a histogram by run of consecutive packs and component.
 
         The histogram has a fixed size, so the runs double in length whenever it is full.
         """
-        while pack[-1] >= self._packs_per_run * MAX_RUNS:
+        while self._packs_per_run < count_packs_per_run(int(pack[-1]) + 1):
             merged = self._run_tokens[0::2] + self._run_tokens[1::2]
             self._run_tokens = np.concatenate([merged, np.zeros_like(merged)])
             self._packs_per_run *= 2

@@ -6,7 +6,7 @@ from typing import Any
 
 from nextscale.infra.errors import ConfigError, prefix_errors
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import TAG_MARK, Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.decisions import snapshot
@@ -56,7 +56,8 @@ def mixture_stats_lines(
             f"{storage.path()} has no tables of the mixture {mixture.name}: run `nextscale pack`"
         )
 
-    blocks = [Block([f"mixture {mixture.name} in {storage.path()}", ""])]
+    tag = f"{TAG_MARK}{mixture.as_of}" if mixture.as_of else ""
+    blocks = [Block([f"mixture {mixture.name}{tag} in {storage.path()}", ""])]
     notes = []
     if packs is None:
         notes.append("note: the mixture has no packs yet: run `nextscale pack`")
@@ -64,7 +65,7 @@ def mixture_stats_lines(
         blocks.append(Block(list(_format_fractions(packs.metadata["components"])), min_lines=10))
         validation = load_record(storage, Tables.PACKS.of(mixture.validation_name))
         for record in filter(None, (packs, validation)):
-            notes.append(f"{count_of(record.num_rows, 'packs')} in {record.table}")
+            notes.append(f"{count_of(record.num_rows, 'packs')} in {record.table}{tag}")
         notes += mix_warnings(storage, packs.table)
     for component in mixture.components:
         if component.tokens:

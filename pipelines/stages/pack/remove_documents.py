@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from itertools import product
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -36,6 +37,7 @@ from nextscale.packing.shards import (
     split_members,
     write_shard,
 )
+from nextscale.packing.summary import MAX_RUNS, count_packs_per_run, measure_deviation
 from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -187,14 +189,22 @@ def _count_remaining(storage: Storage, packs: TableRecord) -> dict[str, Any]:
         num_removed = metadata["num_rows"] - num_rows
         if num_removed == metadata.get(NUM_REMOVED, 0):
             return {}
-        query = f"SELECT component, sum(num_tokens) FROM {plan} WHERE pack IS NOT NULL GROUP BY ALL"
-        tokens = dict(con.execute(query).fetchall())
+        query = f"""
+            SELECT pack // {count_packs_per_run(packs.num_rows)}, component, sum(num_tokens)
+            FROM {plan} WHERE pack IS NOT NULL GROUP BY ALL
+        """
+        run_tokens = np.zeros((MAX_RUNS, len(metadata["components"])), np.int64)
+        for run, number, num_tokens in con.execute(query).fetchall():
+            run_tokens[run, number] = num_tokens
 
+    tokens = run_tokens.sum(axis=0).tolist()
+    quotas = np.array([component["quota"] for component in metadata["components"]])
+    deviations = measure_deviation(run_tokens, packs.num_rows, quotas).tolist()
     components = []
     for number, component in enumerate(metadata["components"]):
-        num_tokens = tokens.get(number, 0)
-        share = num_tokens / max(sum(tokens.values()), 1)
-        components.append(component | {"num_tokens": num_tokens, "share": share})
+        share = tokens[number] / max(sum(tokens), 1)
+        counted = {"num_tokens": tokens[number], "share": share, "deviation": deviations[number]}
+        components.append(component | counted)
     return {"components": components, NUM_REMOVED: num_removed}
 
 
