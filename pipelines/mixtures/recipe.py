@@ -207,8 +207,21 @@ def load_mixture(name: str | Path, overrides: config.Overrides = ()) -> tuple[Mi
     check_kind(name, "mixture")
     tree = read_recipe(name, overrides)
     del tree["kind"]
+    _reject_pack_section(tree.get("pack"))
     file, tag = split_tag(str(name))
     return config.build(Mixture, tree, as_of=tag), recipe_path(file).parent
+
+
+def _reject_pack_section(section: object) -> None:
+    """Raise ConfigError with the fix if a mixture has keys of a dataset's section `pack`."""
+    for key in section if isinstance(section, dict) else ():
+        if key in ("outdated", "mode"):
+            raise ConfigError(
+                f"`pack.{key}` is only for datasets, because a mixture writes all its packs again "
+                "if any document has changed: remove it"
+            )
+        if key in Mixture.__dataclass_fields__:
+            raise ConfigError(f"a mixture has no section `pack`: write `{key}` for `pack.{key}`")
 
 
 def _read_dataset(
