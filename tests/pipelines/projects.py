@@ -2,6 +2,7 @@
 
 import io
 import json
+import shutil
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
@@ -9,6 +10,8 @@ import numpy as np
 from PIL import Image
 
 from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.exports import list_missing_exports
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.sources.document_pixels import require_pixels
@@ -88,6 +91,14 @@ def exported_texts(folder="export", split="train"):
 def export(recipe, folder="export"):
     command("curate", recipe)
     command("export", recipe, "--format", "folder", "--output", folder)
+
+
+def delete_export(folder, workspace="workspace"):
+    """Delete an export if it exists, with the note for which `forget` would report it."""
+    shutil.rmtree(folder, ignore_errors=True)
+    for note, missing in list_missing_exports(Storage(str(workspace))).items():
+        if missing.root == str(Path(folder).absolute()):
+            Path(note).unlink()
 
 
 def index_clips(recipe):

@@ -84,26 +84,35 @@ def export_mixture(
         else:
             documents = _load_current_documents(mixture, recipes, later_recipes, listings, advice)
 
-        exports = []
+        packed = {}
         for component, recipe in exported.items():
             own_documents = documents[recipe.tokens_name]
-            packed = Packed(
+            uses_sql = _select_uses(mixture, component)
+            ids_sql = _select_samples(storage, own_documents, uses_sql)
+            packed[component] = Packed(
                 mixture=mixture.name,
                 component=component,
                 selections=list_selections(mixture, recipes, recipe.dataset),
                 listings=listings[recipe.tokens_name],
                 documents=own_documents,
-                uses=_count_uses(mixture, component, own_documents),
+                uses=_count_uses(storage, own_documents, uses_sql),
+                ids_sql=ids_sql if mixture.num_tokens is None else "",
             )
+
+        def export(component: str, *, dry_run: bool = False) -> Export:
             with prefix_errors(f"component {component}"):
-                export = export_dataset(
-                    recipe,
+                return export_dataset(
+                    exported[component],
                     output=target.path(component) if target else None,
-                    packed=packed,
+                    packed=packed[component],
+                    dry_run=dry_run,
                     **options_by_component[component],
                 )
-            exports.append(export)
-    return exports
+
+        # A later component must refuse before the first one has changed its export.
+        for component in list(exported)[1:]:
+            export(component, dry_run=True)
+        return [export(component) for component in exported]
 
 
 def _select_exportable(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, Recipe]:
@@ -198,8 +207,8 @@ def _load_current_documents(
     return documents
 
 
-def _count_uses(mixture: Mixture, component: str, documents: TableRecord) -> list[bytes]:
-    """Return the `ExportJob.uses` for each part of a component's documents."""
+def _select_uses(mixture: Mixture, component: str) -> str:
+    """Return a query for the ``doc_id`` and the ``uses`` of a component's packed documents."""
     storage = mixture.storage
     # A later epoch repeats the documents of the first, and a document that is cut counts once.
     repeats = "greatest(count(*) FILTER (epoch = 0 AND piece = 0), 1)"
@@ -214,7 +223,19 @@ def _count_uses(mixture: Mixture, component: str, documents: TableRecord) -> lis
                 f"SELECT doc_id, {value} AS uses FROM {plan} "
                 f"WHERE component = {names.index(component)} AND pack IS NOT NULL GROUP BY doc_id"
             )
+    return " UNION ALL ".join(selects)
 
+
+def _select_samples(storage: Storage, documents: TableRecord, uses_sql: str) -> str:
+    """Return a query for the ``sample_id`` of the documents that `_select_uses` has selected."""
+    files = scan_files(storage, list(map(without_media, documents.paths())))
+    return (
+        f"SELECT unnest(sample_ids) AS sample_id FROM {files} SEMI JOIN ({uses_sql}) USING (doc_id)"
+    )
+
+
+def _count_uses(storage: Storage, documents: TableRecord, uses_sql: str) -> list[bytes]:
+    """Return the `ExportJob.uses` for each part of a component's documents."""
     starts = np.cumsum([0, *(part.num_rows for part in documents.parts)])
     uses = np.zeros(starts[-1], USES_TYPE)
     files = scan_files(storage, list(map(without_media, documents.paths())))
@@ -222,7 +243,7 @@ def _count_uses(mixture: Mixture, component: str, documents: TableRecord) -> lis
         rows = con.sql(f"""
             SELECT part, row, least(uses, {np.iinfo(USES_TYPE).max}) AS uses
             FROM (SELECT file_index::INTEGER AS part, file_row_number AS row, doc_id FROM {files})
-            JOIN ({" UNION ALL ".join(selects)}) USING (doc_id)
+            JOIN ({uses_sql}) USING (doc_id)
         """)
         for batch in rows.to_arrow_reader():
             positions = starts[batch["part"].to_numpy()] + batch["row"].to_numpy()

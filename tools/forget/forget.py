@@ -30,7 +30,7 @@ from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, image_logs, leases
 from nextscale.infra.tables.answer_files import ANSWERS
-from nextscale.infra.tables.exports import EXPORTS, exports_elsewhere
+from nextscale.infra.tables.exports import EXPORTS, exports_elsewhere, list_missing_exports
 from nextscale.infra.tables.migrations.upgrade import needs_upgrade, upgrade_workspace
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
@@ -265,11 +265,11 @@ def _carry_out(datasets: Datasets, removal: Removal, request: Request) -> bool:
     """
     storage = datasets.storage
     places = find_places(storage, removal)
-    exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
+    exports = exports_elsewhere(storage)
     read_tables = (table for table, files in places.rows.items() if files)
     removal = replace(removal, logs=removal.logs | image_logs.find_logs(storage, read_tables))
     _print_plan(storage, removal, places)
-    gaps = list(_list_gaps(removal, [storage, *exports]))
+    gaps = list(_list_gaps(removal, storage, exports))
     for gap in gaps:
         echo(f"warning: {gap}")
     if num_unread := datasets.count_unread():
@@ -285,7 +285,11 @@ def _carry_out(datasets: Datasets, removal: Removal, request: Request) -> bool:
 
     forget(datasets, removal, places)
     purge_exports(places.exports, removal.samples)
-    _print_exports(storage, places.exports)
+    for purge in places.exports:
+        echo(
+            f"{purge.export.root} keeps its other samples. Its README.md has the earlier counts "
+            "until you export to this folder again"
+        )
     purge_hashes(storage, removal.samples, removal.hashes)
     withdraw_samples(storage, removal.held)
 
@@ -304,7 +308,7 @@ def _carry_out(datasets: Datasets, removal: Removal, request: Request) -> bool:
     return not gaps
 
 
-def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
+def _list_gaps(removal: Removal, storage: Storage, exports: list[Storage]) -> Iterator[str]:
     """Yield a message for each known place in which the samples or their copies may remain."""
     if removal.untested:
         yield _describe_untested(removal)
@@ -315,7 +319,12 @@ def _list_gaps(removal: Removal, stores: list[Storage]) -> Iterator[str]:
         )
     for folder in image_logs.select_existing(removal.logs):
         yield f"a training has logged images of an affected dataset in {folder}: delete the folder"
-    yield from filter(None, map(describe_kept_versions, stores))
+    for note, export in list_missing_exports(storage).items():
+        yield (
+            f"the export that was written to {export.root} cannot be found, and may still have the "
+            f"samples: delete it, or export to its present folder again. Then delete {note}"
+        )
+    yield from filter(None, map(describe_kept_versions, [storage, *exports]))
 
 
 def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
@@ -340,21 +349,6 @@ def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
             "not recognised, and no copies at all if this recipe lacks their source. To find "
             "these too, first run `nextscale curate` with a subset and rules that admit them"
         )
-
-
-def _print_exports(storage: Storage, purges: list[ExportPurge]) -> None:
-    """Print what the user still has to do about the exports."""
-    for purge in purges:
-        echo(
-            f"{purge.export.root} keeps its other samples. The next `nextscale export` updates its "
-            "README.md"
-        )
-    for export, exists in exports_elsewhere(storage).items():
-        if not exists:
-            echo(
-                f"not reached: the export that was written to {export.root}, but cannot be found "
-                "now"
-            )
 
 
 def _print_result(

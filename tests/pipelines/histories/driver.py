@@ -5,7 +5,6 @@ import io
 import json
 import os
 import re
-import shutil
 import signal
 import tarfile
 from collections.abc import Iterator
@@ -37,6 +36,7 @@ from tests.pipelines.histories import media, scanner
 from tests.pipelines.histories.inputs import JUNK, Inputs, Item, Row, Settings, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
 from tests.pipelines.histories.questions import CLIP_MODEL, CLIP_PROMPT
+from tests.pipelines.projects import delete_export
 from tests.pipelines.skipped_summaries import skip_summaries
 
 DATASET = "main"
@@ -450,7 +450,7 @@ class Driver:
     def export_tag(self, tag: str) -> set[Document] | None:
         """Export a tag anew. Return None if it refuses for want of samples or their files."""
         folder = self.root / "tagged"
-        shutil.rmtree(folder, ignore_errors=True)
+        delete_export(folder, self.storage.root)
         output = io.StringIO()
         recipe = f"{self.root / DATASET}.yaml@{tag}"
         with redirect_stdout(output), redirect_stderr(output):

@@ -143,8 +143,13 @@ def test_the_export_of_a_mixture_and_of_its_tag_has_what_their_packs_have():
     assert exported_texts("then/photos", "validation") == held_out
     assert len(list(Path("then/edits/train").rglob("*.txt"))) == 3
 
-    command("forget", mixture, "--where", f"caption = '{trained[0]}'", "--verify")
+    printed = command("forget", mixture, "--where", f"caption = '{trained[0]}'", "--verify")
+    # `nextscale export mix.yaml` would write another export, and update none of these.
+    assert "`nextscale export" not in printed
     assert exported_texts("then/photos") == trained[1:]
+    assert "until you export to this folder again" in printed
+    command(*advice.split(), "--format", "folder", "--images", "level", "-o", "then")
+    assert f"\n{len(trained) - 1} images for training" in Path("then/photos/README.md").read_text()
     command("export", f"{mixture}@v1", "--format", "parquet", "--scores", "clarity")
     rows = pq.read_table("workspace/exports/mix+photos@v1-parquet/data")
     assert sorted(rows["caption"].to_pylist()) == trained[1:]
@@ -152,6 +157,79 @@ def test_the_export_of_a_mixture_and_of_its_tag_has_what_their_packs_have():
     assert "tag does not have" in command(
         "export", f"{mixture}@v1", "--scores", "embedding", status=2
     )
+
+
+@pytest.mark.integration
+def test_no_export_of_a_mixture_changes_if_one_would_lose_too_much():
+    datasets.write_photos(range(12))
+    datasets.write_edits([(20 + n, 40 + n) for n in range(12)])
+    for dataset in ("photos", "edits"):
+        datasets.write_recipe(dataset)
+    shares = {"edits": {"share": 3, "max_epochs": 9}, "photos": 1}
+    mixture = write_mixture(shares)
+    options = ("--format", "folder", "-o", "out")
+    command("pack", mixture)
+    command("export", mixture, *options)
+    before = {path: path.read_bytes() for path in Path("out").rglob("*.*")}
+    assert len(exported_texts("out/photos")) == 12
+
+    for number in range(6):
+        for path in Path("photos").glob(f"{number}.*"):
+            path.unlink()
+    command("pack", mixture, "max_lost=1")
+    refusal = command("export", mixture, *options, "--yes", status=2)
+    assert "photos would lose 6 of its 12 samples" in refusal
+    assert {path: path.read_bytes() for path in Path("out").rglob("*.*")} == before
+    command("export", mixture, "max_lost=0.5", *options)
+    assert len(exported_texts("out/photos")) == 6
+
+
+@pytest.mark.nightly
+def test_the_export_of_a_mixture_loses_samples_to_its_shares_but_not_to_its_size():
+    datasets.write_photos(range(12))
+    datasets.write_texts(range(100))
+    for dataset in ("photos", "texts"):
+        datasets.write_recipe(dataset)
+    options = ("--format", "folder", "-o", "out")
+    mixture = write_mixture({"photos": 99, "texts": 1})
+    command("pack", mixture)
+    command("export", mixture, *options)
+
+    command("pack", write_mixture({"photos": 1, "texts": 4}), "max_lost=1")
+    assert "`not packed`" in command("export", mixture, *options, status=2)
+    assert len(exported_texts("out/photos")) == 12
+
+    command("pack", write_mixture({"photos": 99, "texts": 1}, num_tokens=100))
+    command("export", mixture, *options)
+    assert 0 < len(exported_texts("out/photos")) < 6
+
+
+@pytest.mark.parametrize(
+    ("override", "fix"),
+    [
+        ("pack.outdated=remove", "writes all its packs again .*: remove it"),
+        ("pack.mode=rebuild", "writes all its packs again .*: remove it"),
+        ("pack.packing.tokens_per_pack=64", "write `packing` for `pack.packing`"),
+    ],
+)
+def test_the_pack_settings_of_a_dataset_get_their_fix_for_a_mixture(override, fix):
+    assert re.search(fix, command("pack", write_mixture({"texts": 1}), override, status=2))
+
+
+def test_the_statistics_of_a_tag_have_its_name_and_the_deviation_after_a_takedown():
+    for name in ("first", "second"):
+        save_texts(name, 6)
+    mixture = write_mixture({"first": 1, "second": 1})
+    command("pack", mixture, "--tag", "v1")
+    command("forget", mixture, "--where", "source = 'first' AND num_words > 10", "--yes")
+
+    printed = command("stats", f"{mixture}@v1")
+    assert " in packs/mix@v1" in printed
+    # There are so few packs that the only window has all of them.
+    [row] = re.findall(r"(?m)^first +\S+ +(\S+)% +(\S+)% +(\S+)%", printed)
+    planned, packed, deviation = map(float, row)
+    assert deviation == pytest.approx(planned - packed, abs=0.02)
+    assert deviation > 5
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import io
 import json
-import re
 import shutil
 import tarfile
 import time
@@ -422,10 +421,10 @@ def test_forget_purges_exports_outside_the_workspace_and_reports_moved_ones(imag
     Path("out/train/notes.txt").write_text("mine")
 
     # `forget` purges the export that it finds, and reports the other one.
-    assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'", "--verify"]) == 0
+    assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'", "--verify"]) == 1
     printed = capsys.readouterr().out
     assert f"{Path('out').absolute()} keeps" in printed
-    assert re.search(f"not reached: .*{re.escape(str(Path('moved').absolute()))}", printed)
+    assert f"{Path('moved').absolute()} cannot be found" in printed
     assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
     assert Path("out/train/notes.txt").exists()
 

@@ -7,7 +7,14 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from tests.pipelines.projects import command, read_segments, save_recipe, save_rows, select
+from tests.pipelines.projects import (
+    command,
+    delete_export,
+    read_segments,
+    save_recipe,
+    save_rows,
+    select,
+)
 from tests.pipelines.saved_projects import build_project, restore_project
 from tests.tiers import nightly_except
 from tests.upgrades.stand_in import StandIn, draw_pattern, read_number
@@ -103,7 +110,7 @@ def test_a_renamed_file_of_an_export_is_found_by_its_hash(format):
     for number, path in enumerate(Path("files").rglob("*.jpg")):
         shutil.copy(path, f"renamed/copy-{number}.jpg")
         Path(f"renamed/copy-{number}.txt").write_text("A copy.")
-    shutil.rmtree("files")
+    delete_export("files")
     # Earlier versions have not stored any hashes.
     shutil.rmtree("workspace/exports/_hashes", ignore_errors=True)
     command("curate", save_recipe("renamed"))
@@ -117,7 +124,7 @@ def test_edits_are_removed_after_the_folder_with_their_inputs_was_deleted(server
     rows = [{"input": f"train/{n}.jpg", "caption": "Add a square."} for n in range(3)]
     save_rows("export/instructions.jsonl", rows)
     generate_edits(server, "export/instructions.jsonl", image_column="input")
-    shutil.rmtree("export")
+    delete_export("export")
 
     command("forget", "photos.yaml", *REQUEST, "--yes", "--verify")
     assert patterns_in("edits") == [0, 2]
