@@ -1,6 +1,7 @@
 """A refused run changes nothing that a reader sees, and its work stays for the next attempt."""
 
 import hashlib
+import json
 import threading
 import time
 from pathlib import Path
@@ -12,7 +13,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.plan import guard
 from tests.answers import draw_png, write_tar
-from tests.pipelines.projects import command, save_recipe, select
+from tests.pipelines.projects import command, save_recipe, save_rows, select
 
 MOSAIC = {"tokenizer": "nextscale.examples.own_tokenizer:Mosaic", "tokenize": {}, "pack": {}}
 NARROW = 'decide.rules=[{"name": "rule", "keep": "key >= \'1\' AND clarity >= 0"}]'
@@ -58,6 +59,32 @@ def test_readers_see_the_same_workspace_after_a_refusal(cause):
     command("pack", "pool.yaml", *options, "max_lost=1", "max_failed=1", "pack.outdated=remove")
     assert read_everything() != before
     assert read_everything(refused_s)[0]["results"] == before[0]["results"]
+
+
+@pytest.mark.promise
+def test_a_refused_mixture_restores_the_datasets_that_it_has_finished():
+    def write_notes(size):
+        save_rows("notes/0.jsonl", [{"id": n, "text": f"Note {n}"} for n in range(size)])
+
+    write_notes(5)
+    save_recipe("notes", "jsonl", {"key_column": "id"}, media="text", tokenize={})
+    components = [
+        {"name": name, "recipe": f"{name}.yaml", "share": 1} for name in ("notes", "pool")
+    ]
+    mixture = {"kind": "mixture", "name": "mix", "workspace": "workspace", "components": components}
+    Path("mix.yaml").write_text(json.dumps(mixture))
+    command("pack", "mix.yaml")
+    before = read_everything()
+
+    # The loss only shows when the tar is read, which is after the notes.
+    write_notes(7)
+    write_tar("pool/0.tar", range(2))
+    output = command("pack", "mix.yaml", status=2)
+    assert output.index("decisions/notes") < output.index("dataset pool would lose")
+    assert read_everything() == before
+
+    command("pack", "mix.yaml", "max_lost=1")
+    assert select("SELECT count(*) FROM results WHERE dataset = 'notes'") == [7]
 
 
 def test_the_rows_of_a_refused_run_are_reused_after_the_files_have_returned():
