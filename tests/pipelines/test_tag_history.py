@@ -72,6 +72,28 @@ def test_the_statistics_and_the_results_of_a_tag_follow_each_takedown():
     assert "no errors" in command("packs", "verify", "mix.yaml@v1")
 
 
+def test_since_counts_the_takedowns_after_a_tag_as_withdrawn():
+    def list_fates(later, since):
+        line = command("stats", later, "--since", since).splitlines()[1]
+        return re.findall(r"\b[1-9]\d* [a-z ]+", line)
+
+    recipe = save_texts(range(6))
+    command("curate", recipe, "--tag", "v1")
+    command("curate", recipe, "--tag", "v2")
+    command("forget", recipe, "--where", "key IN ('t1', 't4')")
+    assert list_fates(recipe, "v1") == ["2 withdrawn"]
+    command("curate", recipe, "--tag", "v3")
+    assert list_fates(recipe, "v1") == list_fates(f"{recipe}@v3", "v1") == ["2 withdrawn"]
+    assert list_fates(f"{recipe}@v2", "v1") == list_fates(recipe, "v3") == []
+
+    command("forget", recipe, "--where", "key = 't2'")
+    command("curate", recipe)
+    assert list_fates(recipe, "v1") == ["3 withdrawn"]
+    assert list_fates(recipe, "v3") == ["1 withdrawn"]
+    tombstone, *_ = select("SELECT sample_id FROM v1.results WHERE reason = 'forgotten'")
+    assert "a takedown has removed" in command("explain", f"{recipe}@v1", tombstone, "--full")
+
+
 def test_a_tag_shows_the_sample_that_a_takedown_holds():
     recipe = save_photos(range(3))
     save("photos/9.png", draw_pattern(0).point(lambda level: level + 15))
@@ -83,7 +105,7 @@ def test_a_tag_shows_the_sample_that_a_takedown_holds():
     assert "no errors" in command("packs", "verify", f"{recipe}@v1")
     assert "unfinished work" not in command("workspace", "gc", recipe)
 
-    # The tombstone is the same as today's, so a comparison finds no change.
+    # The tombstone is the same as today's, so a comparison finds no new sample.
     command("curate", recipe)
     tombstones = "SELECT sample_id, key FROM {} WHERE reason = 'forgotten'"
     assert select(tombstones.format("v1.results")) == select(tombstones.format("results")) != []

@@ -124,7 +124,8 @@ def _create_tombstone(storage: Storage, source: str, row: Row, *, is_listed: boo
         key = forgotten.hide_name(storage, sample_id(source, key))
     tombstone = {"sample_id": sample_id(source, key)}
     if "status" in row:
-        return tombstone | _reject(FORGOTTEN) | {"failed_rules": []}
+        # The rule shows that the tag once had the sample (see `State.erased`).
+        return tombstone | _reject(FORGOTTEN) | {"failed_rules": [FORGOTTEN]}
     described = {"source": source, "media": row["media"], "key": key, "uri": key, "downloads": []}
     return tombstone | described | {"error": forgotten.ERROR}
 

@@ -8,7 +8,7 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plain_text import one_line
-from nextscale.infra.schema import OVERRIDE, UNCERTAIN_COPY
+from nextscale.infra.schema import FORGOTTEN, OVERRIDE, UNCERTAIN_COPY
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
@@ -178,6 +178,7 @@ def _describe_failed_rules(storage: Storage, record: TableRecord, failed: list[s
     rules = snapshot.rules(storage, dataset, cast(Stage, stage))
     conditions = {rule.name: rule.text for rule in rules}
     conditions[OVERRIDE] = "a person has dropped the sample"
+    conditions[FORGOTTEN] = "a takedown has removed the sample from this tag"
     conditions[UNCERTAIN_COPY] = "it may show a dropped image, and `keep` admits it"
 
     descriptions = []
