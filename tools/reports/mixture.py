@@ -17,6 +17,7 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.summary.funnel import STALE, funnel, summary_lines
 from nextscale.pipelines.summary.mix import mix_warnings
+from nextscale.tools.reports.outdated_packs import find_outdated
 from nextscale.tools.reports.screen import MAX_LINES, Block, fit_blocks
 from nextscale.tools.reports.stats import stats_lines
 
@@ -66,6 +67,10 @@ def mixture_stats_lines(
         validation = load_record(storage, Tables.PACKS.of(mixture.validation_name))
         for record in filter(None, (packs, validation)):
             notes.append(f"{count_of(record.num_rows, 'packs')} in {record.table}{tag}")
+        if outdated := find_outdated(storage, packs, mixture.packs_table):
+            notes.append(
+                f"note: {packs.table} is outdated: {outdated.reason}. Run `nextscale pack`"
+            )
         notes += mix_warnings(storage, packs.table)
     for component in mixture.components:
         if component.tokens:

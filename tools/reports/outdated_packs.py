@@ -14,6 +14,8 @@ from nextscale.infra.wording import count_of
 from nextscale.pipelines.plan import losses
 from nextscale.pipelines.plan.changes import REMOVE
 from nextscale.pipelines.plan.fates import Fate, State, compare, union
+from nextscale.pipelines.recipes.built_in import is_recipe
+from nextscale.pipelines.recipes.locate import workspace_path
 
 _LEFT = (Fate.DELETED, Fate.REJECTED, Fate.DISPLACED, Fate.WITHDRAWN)
 
@@ -22,8 +24,8 @@ class Outdated(NamedTuple):
     """Why packs are outdated, and the arguments of the `nextscale pack` that updates them."""
 
     reason: str
-    mixture: str  # The file of the mixture that writes them, or "" for the reader's own recipe.
-    overrides: tuple[str, ...]
+    recipe: str  # The recipe of these packs as words of a shell, or "" for the reader's own recipe.
+    overrides: str
 
 
 def describe_outdated(storage: Storage, dataset: str, packs: TableRecord) -> str:
@@ -44,9 +46,11 @@ def find_outdated(
     Args:
         storage: The workspace.
         packs: The packs of a dataset or of a mixture.
-        own_table: The packs that the reader's recipe writes without overrides.
+        own_table: The packs that the reader's recipe writes, or "" if there is no such recipe.
         dataset: The only dataset to look at. Default: all in the packs.
     """
+    if isinstance(storage.as_of, str):  # No run updates the packs of a tag.
+        return None
     tables = filter(Tables.DECISIONS.includes, packs.inputs)
     datasets = [parse_table(table).name for table in tables]
     if dataset or len(datasets) == 1:
@@ -58,11 +62,26 @@ def find_outdated(
         return None
 
     run = run_of(storage, packs) or {}
+    written_by = run.get("recipe", "")
     is_own = packs.table.removesuffix(VALIDATION_SUFFIX) == own_table
-    if run.get("dataset", datasets[0]) not in datasets:
-        return Outdated(reason, "" if is_own else shlex.quote(run["recipe"]), ())
-    level = () if is_own else (f"documents.level={packs.metadata['level']}",)
-    return Outdated(reason, "", (*level, REMOVE))
+    if run.get("dataset", datasets[0]) not in datasets:  # A mixture writes all its packs again.
+        return Outdated(reason, "" if is_own else _name_recipe(storage, written_by), "")
+    if is_own:
+        return Outdated(reason, "", REMOVE)
+
+    documents = load_record(storage, Tables.DOCUMENTS.of(datasets[0]))
+    has_level = documents is not None and documents.metadata.get("level")  # Texts have none.
+    level = f"documents.level={packs.metadata['level']} " if has_level else ""
+    needs_name = not own_table and is_recipe(written_by)
+    return Outdated(reason, _name_recipe(storage, written_by) if needs_name else "", level + REMOVE)
+
+
+def _name_recipe(storage: Storage, recipe: str) -> str:
+    """Return the words that run a recipe in this workspace."""
+    with suppress(ConfigError):  # A command explains what is wrong with the file.
+        if is_recipe(recipe) and Storage(workspace_path(recipe)).root != storage.root:
+            return shlex.join([recipe, f"workspace={storage.root}"])
+    return shlex.quote(recipe)
 
 
 def _describe_samples(storage: Storage, dataset: str, packs: TableRecord) -> str:
@@ -97,7 +116,7 @@ def _describe_samples(storage: Storage, dataset: str, packs: TableRecord) -> str
 def _open_when_packed(storage: Storage, dataset: str, packs: TableRecord) -> State | None:
     """Return the state of a dataset when packs were written, unless its tables have expired."""
     run = run_of(storage, packs)
-    if run is not None and not isinstance(storage.as_of, str):  # A tag's tables do not change.
+    if run is not None:
         with suppress(ConfigError):
             return losses.open_dataset(replace(storage, as_of=run["started_unix_s"]), dataset)
     return None

@@ -52,7 +52,7 @@ from nextscale.tools.reports.contact_sheets import PICK_ORDER, Choice, Preview, 
 from nextscale.tools.reports.filmstrip import choose_frames, write_filmstrip
 from nextscale.tools.reports.interleaved import show_documents
 from nextscale.tools.reports.job_graph import stored_nodes
-from nextscale.tools.reports.outdated_packs import describe_outdated
+from nextscale.tools.reports.outdated_packs import find_outdated
 from nextscale.tools.reports.sections import RuleSection, Show, TokenSection
 from nextscale.tools.reports.subtopics import subtopic_section
 from nextscale.tools.reports.training_losses import training_sections
@@ -249,7 +249,7 @@ def _sections(
         "tokens": tokens,
         "packs": _pack_sections(storage, dataset),
         "outdated_packs": {
-            record.table: describe_outdated(storage, dataset, record)
+            record.table: find_outdated(storage, record, recipe.packs_table, dataset)
             for record in funnel.packs_of(storage, dataset)
         },
         "mixes": sections.mix_sections(storage, funnel.packs_of(storage, dataset)),

@@ -168,7 +168,7 @@ def test_since_and_the_report_name_each_fate_and_its_advice_updates_the_packs():
             "3 recaptioned samples, and the dataset has gained 1 sample"
         )
         outdated = find_outdated(storage, load_record(storage, table), "packs/pool-128")
-        command("pack", outdated.mixture or recipe, *outdated.overrides)
+        command("pack", outdated.recipe or recipe, *outdated.overrides.split())
         assert not describe_packs(table, "pool")
 
 

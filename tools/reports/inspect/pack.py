@@ -38,6 +38,7 @@ from nextscale.tools.pages import html
 from nextscale.tools.pages.templates import TEMPLATES
 from nextscale.tools.reports.contact_sheets import image_uri, shrink
 from nextscale.tools.reports.inspect import pack_drawing
+from nextscale.tools.reports.outdated_packs import find_outdated
 from nextscale.tools.reports.sections import component_usages, mix_sections
 
 SIDE = 360  # Longer side of an image, in pixels.
@@ -109,6 +110,7 @@ def inspect_pack(
     html.check_page(output)
 
     values = _describe_pack(storage, record, number, MAX_IMAGES, tokenizer, vocabulary)
+    values["outdated"] = find_outdated(storage, record)
     path = html.write_page(output, html.render(TEMPLATES, "inspect_pack.html", **values))
     lines = [f"note: {note}" for note in values["notes"]]
     return [*lines, f"page      {path}"]
@@ -137,6 +139,7 @@ def write_mixture_report(mixture: Mixture, path: str | None = None) -> str:
     values = _describe_pack(storage, record, number, REPORT_IMAGES)
     values |= {"mixture": mixture.name, "mixes": mix_sections(storage, [record])}
     values["usages"] = component_usages(storage, record)
+    values["outdated"] = find_outdated(storage, record, mixture.packs_table)
     return html.write_page(path, html.render(TEMPLATES, "report_mixture.html", **values))
 
 
