@@ -136,7 +136,7 @@ def apply_overrides(
 
     Raises:
         ConfigError: If the recipe's file of overrides is missing or malformed, or if one of its
-            lines has never matched a sample.
+            lines has never matched exactly one sample.
     """
     recipe = run.recipe
     overrides = Overrides(recipe, samples, {}, ())
@@ -255,9 +255,18 @@ class Overrides:
             if not forgotten.find(storage, [name, *ids]):
                 raise ConfigError(
                     f"{recipe.overrides}, line {line.number}: `{name}` "
-                    f"{_describe_mismatch(matches[name], is_ignored=False)}, or delete the line"
+                    f"{self._describe_fix(name, matches[name])}, or delete the line"
                 )
         return sorted(set(hashes.values()))
+
+    def _describe_fix(self, key: str, matches: Sequence[Match]) -> str:
+        """Return what is wrong with a line. Before a first run, `results` cannot show the ids."""
+        found = {match.sample_id for match in matches if not match.caption_hash}
+        ids = {source.name: sample_id(source.name, key) for source in self.recipe.sources}
+        choices = [f"{id_} for source {source}" for source, id_ in ids.items() if id_ in found]
+        if len(choices) < 2:
+            return _describe_mismatch(matches, is_ignored=False)
+        return f"matches {len(matches):,} samples: write the id {' or '.join(choices)}"
 
     def log_unused(self, problems: Sequence[tuple[int, str]], lost_labels: Sequence[int]) -> None:
         """Warn about the overrides that these fields of `Resolved` list."""

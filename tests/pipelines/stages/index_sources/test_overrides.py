@@ -128,14 +128,32 @@ def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, cap
 
     # Both sources contain a.png. The file drops it by its ambiguous key, and by its id in `t`.
     dataset = open_images("a", "a.png,drop", f"{id_},drop", sources=sources, workspace=s3)
+    # Ignoring the first line would keep an image that a person has dropped.
+    choices = f"{sample_id('s', 'a.png')} for source s or {id_} for source t"
+    with pytest.raises(ConfigError, match=f"line 1: `a.png` matches 2 samples: .*{choices}"):
+        dataset.curate()
+    Path("overrides.csv").write_text(f"sample,decision\n{id_},drop")
     dataset.curate()
     # These labels name an unknown sample, and the sample that the file drops.
     dataset.keep("typo.png", id_)
     dataset.curate()
-    # The ambiguous line has no effect on source `s`, and the file's line wins for source `t`.
+    # The id has no effect on source `s`, and the file's line wins for source `t`.
     assert list(dataset.df().status) == ["kept", "rejected"]
-    for pattern in ("`a.png` matches 2 ", "`typo.png` matches no", f"line 2: `{id_}` .*replaces"):
+    for pattern in ("`typo.png` matches no", f"line 2: `{id_}` .*replaces"):
         assert re.search(pattern, caplog.text)
+
+
+@pytest.mark.usefixtures("without_summaries")
+def test_a_dropped_image_stays_out_if_a_new_source_makes_its_key_ambiguous(caplog):
+    save_image("other/a.png", 9, caption="Another image.")
+    paths = {"t": "data", "s": "other"}
+    sources = [{"name": name, "kind": "folder", "path": path} for name, path in paths.items()]
+    open_images("a", "a.png,drop", sources=sources[:1]).curate()
+    dataset = open_images("", "a.png,drop", sources=sources)
+    dataset.curate()
+    rows = query(dataset.recipe, "SELECT source, status FROM results")
+    assert dict(rows) == {"s": "kept", "t": "rejected"}
+    assert "`a.png` matches 2 " in caplog.text
 
 
 @pytest.mark.integration
