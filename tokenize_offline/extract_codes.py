@@ -26,6 +26,7 @@ from nextscale.infra.schema import CHOICES, TOKEN_SEGMENT, TOKENS, digest
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import Schedule, parse_schedule
 from nextscale.infra.sequence.segments import STORED_COUNTS, Counts
+from nextscale.infra.tables.image_keys import CODES_STAGE, list_noise_ids
 from nextscale.operators.operator import Code, Operator
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.correction import Batch, Correction, draw_noise
@@ -43,9 +44,8 @@ if TYPE_CHECKING:
     from nextscale.infra.networks.codebook import Codebook
     from nextscale.tokenize_offline.protocol import Network
 
-STAGE = "codes"
 KNOWN_IMAGES = "known_images"
-"""An optional input column with the existing codes or features of each image of a document."""
+"""An optional input column with the codes or features that are stored under each image's key."""
 _CODES = ("target_codes", "input_xor", "flipped")
 KNOWN_TYPE = pa.list_(pa.struct([*map(TOKEN_SEGMENT.field, _CODES), ("values", pa.large_binary())]))
 IMAGE_FEATURES = "image_features"
@@ -277,7 +277,7 @@ class ExtractCodes(Operator):
                 task = batch["task"][row].as_py()
                 segments, images = self._convert_document(stored, doc_id, task)
             except DecodeError as error:
-                yield {"stage": STAGE, "type": error.type, "message": str(error)}
+                yield {"stage": CODES_STAGE, "type": error.type, "message": str(error)}
                 continue
 
             known_images = _optional_value(batch, KNOWN_IMAGES, row) or [None] * len(images)
@@ -350,6 +350,8 @@ class ExtractCodes(Operator):
         for (index, noise_id), token_segment in zip(noise_ids.items(), image_segments, strict=True):
             image = stored[index]["image"] or b""
             schedule, rgb = read_stored(image, self.tokenizer.schedules, self.level)
+            # Stored codes are reused, so `image_keys.list_keys` must cover all that the noise
+            # takes from the document.
             role = token_segment["role"]
             noise = draw_noise(noise_id, schedule, self._corrections[role], self._bitwise_codebook)
             token_segment["schedule"] = str(schedule)
@@ -485,21 +487,6 @@ class ExtractCodes(Operator):
             }
             for position, image in enumerate(batch_images):
                 image.segment.update({name: values[position] for name, values in columns.items()})
-
-
-def list_noise_ids(segments: Sequence[dict[str, Any]], doc_id: str) -> dict[int, str]:
-    """Return the id that seeds the noise of each image of a document, by its segment's index."""
-    ids = {}
-    seen = set()
-    for index, segment in enumerate(segments):
-        if segment["kind"] == "image":
-            noise_id = segment["sample_id"] or doc_id
-            if (noise_id, segment["role"]) in seen:
-                # The frames of a clip share a sample id, but need different noise.
-                noise_id = f"{noise_id}/{index}"
-            seen.add((noise_id, segment["role"]))
-            ids[index] = noise_id
-    return ids
 
 
 def _optional_value(batch: pa.Table, name: str, row: int) -> Any:
