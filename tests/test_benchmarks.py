@@ -166,6 +166,9 @@ CASES = {
         r"ImageFeatures +# ms(?s:.*)ImageEmbedding +# +# +# \(",
     ),
     "motion": Case("motion --methods dis --seeds 1", r"paper, across alone: accuracy #"),
+    "night": Case(
+        "night work 40 2", r"the first run +# CPU s(\na night with 12 new images +# CPU s){2}"
+    ),
     "packing_strategies": Case("packing_strategies 30000", r"\n1,024 +1\.000 \(#\) +# \(#\)"),
     "packs_growth": Case(
         "packs_growth 300 --shards --hold-out 0.1", r"1% more: validation( +#){5}\n# packs"
