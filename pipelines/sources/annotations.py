@@ -7,6 +7,7 @@ import itertools
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from nextscale.infra.text import AUTO, compose
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import file_name, without_prefix
 from nextscale.pipelines.sources.formats import numpy_arrays
+from nextscale.pipelines.sources.formats.csv import advise_on_header
 from nextscale.pipelines.sources.formats.file_types import split_name, table_kind, table_suffix
 from nextscale.pipelines.sources.formats.metadata import caption_column, split_caption, to_json
 from nextscale.pipelines.sources.formats.tables import find_file, read_table, table_reader
@@ -150,6 +152,7 @@ def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
     """Raise ValueError if the first table of any of the ``annotations`` cannot be joined."""
     for settings in source.annotations:
         table = find_tables(source, settings, entries)[0]
+        check_header(settings, table)
         options = [] if settings.by == "line" else ["column"]
         if settings.caption_column and not source.modality.has_captions:
             raise ValueError(
@@ -162,6 +165,17 @@ def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
             values = [find_value(record.values, getattr(settings, option))[1] for record in records]
             if all(value is None for value in values):
                 raise ValueError(_explain(settings, records[0], 1, option))
+
+
+def check_header(settings: Annotations, table: AnnotationTable) -> None:
+    """Raise ValueError with the line to add if a CSV file lacks its key column below a title."""
+    if table_kind(table.uri) != "csv" or table.file is None:
+        return
+    with suppress(*MISSING):  # The run reports a damaged file.
+        advice = advise_on_header(table.reader, table.uri)
+        records = itertools.islice(_read_records(settings, table), CHECKED_ROWS if advice else 0)
+        if advice and all(find_value(row.values, settings.column)[1] is None for row in records):
+            raise ValueError(advice)
 
 
 def first_notes(source: Source, entries: Sequence[SourceEntry]) -> Iterator[Row]:

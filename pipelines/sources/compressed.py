@@ -17,12 +17,14 @@ import zipfile
 import zlib
 from collections.abc import Callable, Sequence
 from compression import zstd
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, BinaryIO, cast
 
 from nextscale.infra.errors import StorageError, StoreUnavailableError
 from nextscale.infra.store.storage import Storage, version_of
+from nextscale.infra.text import AUTO
 
 OPENERS: dict[str, Callable[[Any], Any]] = {
     "gz": gzip.open,
@@ -34,12 +36,16 @@ OPENERS: dict[str, Callable[[Any], Any]] = {
 }
 MAX_EXPANSION = 200.0  # Ordinary text expands by a factor of about 10.
 AHEAD_BYTES = 1 << 20  # The size of one object store request, and of one decompression step.
+JOIN_VOLUMES = "join them with `zip -s 0 NAME.zip --out ../whole.zip`, or unpack them"
 
 # This is added to the compressed size in the expansion check, so that small files may expand more.
 _SIZE_ALLOWANCE_BYTES = 64 << 10
 # This much earlier data stays buffered, because `tarfile` seeks backwards by one header.
 _LOOKBACK_BYTES = 16 << 10
 _ZIP_MEMBER = re.compile(r"(?P<archive>.+?\.zip)/(?P<member>.+)", re.IGNORECASE)
+_UTF8_FLAG = 1 << 11
+_ZIP_END = b"PK\x05\x06"  # In the last record of an archive, the number of its volume follows.
+_ZIP_END_BYTES = 22  # This is the size of that record, unless the archive has a comment.
 _DAMAGED = (OSError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError, zipfile.BadZipFile)
 _OPEN_FILES_LOCK = threading.RLock()  # All threads of a worker share the cached open files.
 
@@ -206,9 +212,10 @@ class SourceStorage(Storage):
     """
 
     max_expansion: float = MAX_EXPANSION
+    encoding: str = AUTO  # The code page of names in ZIP archives that are not UTF-8.
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"root": self.root, "max_expansion": self.max_expansion}
+        return {"root": self.root, "max_expansion": self.max_expansion, "encoding": self.encoding}
 
     def members(self, uri: str) -> list[tuple[str, int, str]]:
         """Return the sorted (path, size in bytes, checksum) of the files in a ZIP archive."""
@@ -225,10 +232,7 @@ class SourceStorage(Storage):
         """Return the size of a file or ZIP member in bytes, as a listing reports it."""
         stored, member, version = self._locate(uri)
         if member:
-            members = _open_zip(self, stored, version).files
-            if member not in members:
-                raise FileNotFoundError(uri)
-            return members[member].file_size
+            return _open_zip(self, stored, version).find(member).file_size
         return int(self.fs.size(self.path(uri)))
 
     def _locate(self, uri: str) -> tuple[str, str, str]:
@@ -334,15 +338,17 @@ def _open_stream(storage: SourceStorage, uri: str, member: str, version: str) ->
 class _Zip:
     """An open ZIP archive. The constructor raises ArchiveError if it is damaged or unsafe."""
 
-    def __init__(self, file: BinaryIO, max_expansion: float) -> None:
+    def __init__(self, file: BinaryIO, max_expansion: float, encoding: str) -> None:
         try:
+            _refuse_volume(file)
             self.archive = zipfile.ZipFile(file)
         except (*_DAMAGED, ValueError, NotImplementedError) as error:
             raise _to_archive_error(error) from None
 
         members = [member for member in self.archive.infolist() if not member.is_dir()]
-        for member in members:
-            check_member(member.filename)
+        names = _decode_names(members, encoding)
+        for name, member in zip(names, members, strict=True):
+            check_member(name)
             is_encrypted = member.flag_bits & 1
             is_supported = member.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
             if is_encrypted or not is_supported:
@@ -350,19 +356,52 @@ class _Zip:
 
         size_bytes = sum(member.file_size for member in members)
         _check_expansion(size_bytes, file.seek(0, io.SEEK_END), max_expansion)
-        self.files = {posixpath.normpath(member.filename): member for member in members}
+        self.files = dict(zip(map(posixpath.normpath, names), members, strict=True))
+
+    def find(self, name: str) -> zipfile.ZipInfo:
+        """Return a member. Raises FileNotFoundError if it is missing."""
+        try:
+            # The samples of a tag may have been indexed with the names of code page 437.
+            return self.files.get(name) or self.archive.getinfo(name)
+        except KeyError:
+            raise FileNotFoundError(name) from None
 
     def open(self, name: str) -> Any:
         """Open a member. Raises FileNotFoundError if it is missing, and ArchiveError if damaged."""
-        if name not in self.files:
-            raise FileNotFoundError(name)
+        member = self.find(name)
         try:
-            return self.archive.open(self.files[name])
+            return self.archive.open(member)
         except (*_DAMAGED, ValueError, NotImplementedError) as error:
             raise _to_archive_error(error) from None
+
+
+def _refuse_volume(file: BinaryIO) -> None:
+    """Raise ArchiveError if a ZIP archive is the last of several volumes."""
+    file.seek(max(file.seek(0, io.SEEK_END) - _ZIP_END_BYTES, 0))
+    end = file.read(_ZIP_END_BYTES)
+    # ZIP64 may write the highest number here, and has the real one in another record.
+    if end.startswith(_ZIP_END) and end[4:6] not in (b"\0\0", b"\xff\xff"):
+        raise ArchiveError(f"it is the last of several volumes: {JOIN_VOLUMES}")
+
+
+def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str]:
+    """Return the names in UTF-8, or else in ``encoding``, or else in ZIP's code page 437.
+
+    Info-ZIP and macOS write UTF-8 without its flag, and Windows writes its own code page.
+    """
+
+    def decode(member: zipfile.ZipInfo, codec: str) -> str:
+        # `zipfile` replaces `filename` if an extra field has the name in Unicode.
+        is_known = member.flag_bits & _UTF8_FLAG or member.filename != member.orig_filename
+        return member.filename if is_known else member.filename.encode("cp437").decode(codec)
+
+    for codec in ("utf-8",) if encoding == AUTO else ("utf-8", encoding):
+        with suppress(UnicodeError):
+            return [decode(member, codec) for member in members]
+    return [member.filename for member in members]
 
 
 @lru_cache(maxsize=8)
 def _open_zip(storage: SourceStorage, uri: str, version: str) -> _Zip:
     """Open and cache a ZIP archive. ``version`` invalidates the cache when the file changes."""
-    return _Zip(Storage.open(storage, uri, AHEAD_BYTES), storage.max_expansion)
+    return _Zip(Storage.open(storage, uri, AHEAD_BYTES), storage.max_expansion, storage.encoding)

@@ -16,6 +16,7 @@ from nextscale.operators.metadata_fields import OMITTED, SIDECAR_ERROR, parse_me
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.formats.caption_lines import UNDECIDED
 from nextscale.pipelines.sources.index import index_spec, latest_index
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.records import SourceEntry
@@ -36,6 +37,7 @@ _SELF_EXPLANATORY_ERRORS = (
     "unsupported",
     "chat_template",
     "bad_archive",
+    "lfs_pointer",
 )
 
 
@@ -86,6 +88,7 @@ def check_samples(
         return
 
     samples = list(samples_to_check(source, entries))
+    _require_one_reading(source, samples)
     _require_readable_sample(source, samples)
 
     note = source.modality.describe_unused(source, samples[:NOTED_SAMPLES])
@@ -99,6 +102,13 @@ def check_samples(
         _require_caption(
             source, [*valid_samples, *first_notes(source, entries)], len(valid_samples)
         )
+
+
+def _require_one_reading(source: Source, samples: list[dict[str, Any]]) -> None:
+    """Raise ConfigError if the lines of a caption file may be one caption or several."""
+    for error in filter(None, (sample.get("error") for sample in samples)):
+        if error["type"] == UNDECIDED:
+            raise ConfigError(f"source `{source.name}`: {error['message']}")
 
 
 def _require_readable_sample(source: Source, samples: list[dict[str, Any]]) -> None:

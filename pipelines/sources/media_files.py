@@ -34,6 +34,10 @@ BLOCK_BYTES = 4096
 PIECE = re.compile(r"(?P<archive>.+\.tar)\.(?:split\.|part-?)?(?P<number>\d+)")
 """Matches a piece of a split tar, such as ``a.tar.split.000``."""
 
+# A clone without Git LFS has a text with this start and size in place of each large file.
+LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+LFS_POINTER_BYTES = range(120, 150)
+
 _MAX_S3_KEY_BYTES = 1024
 _MAX_PATH_CHARS = 4000
 _MAX_NAME_BYTES = 255
@@ -138,6 +142,8 @@ def read_ranges(
             errors[i] = failure("load", "truncated", message)
         elif len(content) > MAX_FILE_BYTES:
             errors[i] = _too_large(uri, "more")
+        elif content.startswith(LFS_POINTER) and len(content) in LFS_POINTER_BYTES:
+            errors[i] = lfs_error(uri)
         else:
             data[i] = content
 
@@ -160,7 +166,7 @@ def _read_next_pieces(storage: Storage, uri: str, content: bytes, length: int) -
 def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any] | None]:
     """Find the video file of each sample, without loading it.
 
-    One byte of each file is read, so that a missing file is detected here and not by a decoder.
+    The start of each file is read, so that a missing file is detected here and not by a decoder.
 
     Args:
         source: The source that contains the videos.
@@ -197,7 +203,7 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
         rows_by_path.setdefault(path, []).append(i)
 
     paths = list(rows_by_path)
-    first_bytes = storage.read_ranges(paths, [0] * len(paths), [1] * len(paths))
+    first_bytes = storage.read_ranges(paths, [0] * len(paths), [len(LFS_POINTER)] * len(paths))
     for path, content in zip(paths, first_bytes, strict=True):
         # A table may give a video id instead of a file name.
         resolved = find_video(storage, path) if isinstance(content, FileNotFoundError) else None
@@ -214,6 +220,9 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
             elif isinstance(content, BaseException):
                 files[i] = None
                 errors[i] = explain_missing(rows["uri"][i].as_py(), content)
+            elif content == LFS_POINTER:
+                files[i] = None
+                errors[i] = lfs_error(rows["uri"][i].as_py())
     return files
 
 
@@ -307,6 +316,12 @@ def path_of(storage: Storage, uri: str) -> str | None:
     if any(len(os.fsencode(name)) > _MAX_NAME_BYTES for name in path.split("/")):
         return None
     return path
+
+
+def lfs_error(uri: str) -> dict[str, str]:
+    """Return the row error for a pointer of Git LFS."""
+    message = f"{uri} is only a pointer of Git LFS: run `git lfs install` and `git lfs pull` there"
+    return failure("load", "lfs_pointer", message)
 
 
 def _bad_uri(uri: str) -> dict[str, str]:

@@ -38,6 +38,8 @@ class PartFacts(NamedTuple):
     has_training_rows: bool  # Whether that is not so for some usable row.
     folders: list[Folder]  # They contain the files that the rows name.
     suffixes: list[str]  # The extensions of these files.
+    named_like_split: str  # A folder, such as `Val`, whose name alone would leave out a row.
+    has_train: bool  # Whether a folder, table, tar or field `split` is called train.
 
 
 def load_facts(
@@ -51,7 +53,7 @@ def load_facts(
     with suppress(FileNotFoundError):
         stored = storage.read_json(path)
     places = (*source.allowed_folders, source.image_folder, source.remove_prefix, source.add_suffix)
-    keys = [digest(part.version, *places) for part in samples.parts]
+    keys = [digest(part.version, *places, *PartFacts._fields) for part in samples.parts]
     missing = {
         key: file for key, file in zip(keys, samples.paths(), strict=True) if key not in stored
     }
@@ -65,7 +67,9 @@ def load_facts(
 def _read_facts(storage: Storage, source: Source, path: str) -> PartFacts:
     rows = storage.read_table(path, [*SPLIT_COLUMNS, "error"])
     rows = rows.filter(rows["error"].is_null())
-    num_other = len(find_other_split(rows))
+    splits = _split_by_field(rows)
+    by_folder = _find_other_folders(rows, splits)
+    num_other = len(by_folder) + list(splits.values()).count("other")
     files = {file for _, file in list_named_files(storage, source, path)}
     folders = {
         (folder, False)
@@ -79,7 +83,20 @@ def _read_facts(storage: Storage, source: Source, path: str) -> PartFacts:
         has_training_rows=num_other < len(rows),
         folders=merge_folders(folders),
         suffixes=sorted({posixpath.splitext(file)[1] for file in files})[:MAX_FOLDERS],
+        named_like_split=next(iter(by_folder.values()), ""),
+        has_train="train" in splits.values() or _has_train_name(rows),
     )
+
+
+def _has_train_name(rows: pa.Table) -> bool:
+    """Return whether the table or tar of a row, or a folder in its path, is called train."""
+    for column, ending in (("key", "/[^/]*$"), ("uri", "/[^/]*$"), ("table_row", "#[^#]*$")):
+        paths = rows[column].filter(pc.match_substring(rows[column], "train", ignore_case=True))
+        paths = paths.filter(pc.match_substring_regex(paths, ending))
+        names = pc.unique(pc.replace_substring_regex(paths, ending, "")).to_pylist()
+        if any("://" not in name and split_of_table(name) == "train" for name in names):
+            return True
+    return False
 
 
 def _parse_with(rows: pa.Table, field: str) -> Iterator[tuple[int, dict[str, object]]]:
@@ -96,22 +113,30 @@ def find_other_split(rows: pa.Table) -> list[int]:
 
     The field `split` decides. Without it, a folder in a tar or in a table's path does.
     """
+    splits = _split_by_field(rows)
+    others = [number for number, split in splits.items() if split == "other"]
+    return [*others, *_find_other_folders(rows, splits)]
+
+
+def _split_by_field(rows: pa.Table) -> dict[int, str | None]:
+    """Return "train", "other" or None for the number of each row that has the field `split`."""
     fields = {number: values.get("split") for number, values in _parse_with(rows, "split")}
     names = {number: name for number, name in fields.items() if isinstance(name, str)}
     splits = {name: split_of_table(name) for name in set(names.values())}
-    others = [number for number, name in names.items() if splits[name] == "other"]
+    return {number: splits[name] for number, name in names.items()}
 
+
+def _find_other_folders(rows: pa.Table, decided: Collection[int]) -> dict[int, str]:
+    """Return the `_other_folder` of each row that has one, except for the ``decided`` rows."""
     may_have_folder = pc.match_substring_regex(rows["key"], OTHER_FOLDER, ignore_case=True)
     numbers = pc.indices_nonzero(may_have_folder.combine_chunks()).to_pylist()
     places = rows.select(["key", "uri", "table_row"]).take(pa.array(numbers, pa.int64()))
-    for number, place in zip(numbers, places.to_pylist(), strict=True):
-        if number not in names and _is_in_other_folder(**place):
-            others.append(number)
-    return others
+    folders = zip(numbers, (_other_folder(**place) for place in places.to_pylist()), strict=True)
+    return {number: folder for number, folder in folders if folder and number not in decided}
 
 
-def _is_in_other_folder(key: str, uri: str, table_row: str | None) -> bool:
-    """Return whether a tar or a table that is not called `train` has a file in such a folder."""
+def _other_folder(key: str, uri: str, table_row: str | None) -> str:
+    """Return a row's folder of another split, or "" without one or in a table called `train`."""
     if table_row is None:
         container = uri
         path = key.removeprefix(uri) if key.startswith(f"{uri}/") else ""
@@ -119,7 +144,9 @@ def _is_in_other_folder(key: str, uri: str, table_row: str | None) -> bool:
         container = table_row.rpartition("#")[0]
         is_relative = uri != container and "://" not in uri and not uri.startswith("/")
         path = uri if is_relative else ""
-    return split_of_sample(path) == "other" and split_of_table(container) != "train"
+    if split_of_sample(path) != "other" or split_of_table(container) == "train":
+        return ""
+    return next(name for name in path.split("/") if split_of_sample(f"{name}/") == "other")
 
 
 def counts_dates(source: Source) -> bool:
@@ -192,16 +219,19 @@ def find_resized_files(
 ) -> dict[str, str]:
     """Return the files whose size is not the one that a run has first seen, by `hash_name`.
 
-    The value is the present size, or "" for a missing file.
+    The value is the present size, or "" for a missing file. A file that appears after the first
+    run counts as resized, because rows may have named it before.
     """
     path = f"{table}/{FACTS}/first_sizes.json"
-    first_sizes: dict[str, str] = {}
-    with suppress(FileNotFoundError):
-        first_sizes = storage.read_json(path)
     sizes = {hash_name(name): version.partition("|")[0] for name, version in versions.items()}
-    if may_write and sizes.keys() - first_sizes.keys():
-        storage.write_json(path, sizes | first_sizes)
-    return {key: sizes.get(key, "") for key, size in first_sizes.items() if sizes.get(key) != size}
+    try:
+        first_sizes: dict[str, str] = storage.read_json(path)
+    except FileNotFoundError:
+        if may_write:
+            storage.write_json(path, sizes)
+        return {}
+    keys = first_sizes.keys() | sizes.keys()
+    return {key: sizes.get(key, "") for key in keys if sizes.get(key) != first_sizes.get(key)}
 
 
 def hash_name(path: str) -> str:

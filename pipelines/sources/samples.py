@@ -1,11 +1,12 @@
 """Read the listed files of a source, and map their records to rows of `samples`."""
 
+import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import SAMPLES
+from nextscale.infra.schema import OTHER_SPLIT, SAMPLES
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, text_digests
 from nextscale.pipelines.sources.archives import contains_images, index_images
 from nextscale.pipelines.sources.formats.choice import format_of
@@ -16,7 +17,7 @@ from nextscale.pipelines.sources.formats.metadata import clean_sample
 from nextscale.pipelines.sources.keys import identify_by_column, sample_row
 from nextscale.pipelines.sources.licences import with_licence
 from nextscale.pipelines.sources.media_files import zip_problem
-from nextscale.pipelines.sources.records import SourceEntry
+from nextscale.pipelines.sources.records import SourceEntry, failure
 from nextscale.pipelines.sources.source import Source
 
 LISTING = pa.schema(
@@ -31,6 +32,10 @@ LISTING = pa.schema(
 )
 BARE_SAMPLES = pa.schema([field.remove_metadata() for field in SAMPLES])
 MEDIA_VERSION = "_media_version"
+NOT_READ = "|other split"  # The version of a file ends with this if `split` leaves it out.
+OTHER_SPLIT_ERROR = failure(
+    "index", OTHER_SPLIT, "it belongs to a validation or test split: set `split: all` to read it"
+)
 
 
 def files_table(entries: Iterable[SourceEntry]) -> pa.Table:
@@ -65,9 +70,23 @@ def with_versions(files: pa.Table, suffix: str = "") -> pa.Table:
 
 def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
     """Yield a row of `samples` for each sample in ``entries``, a file list from `files_table`."""
-    for row in _read_files(source, entries):
-        sample = clean_sample(source, row)
-        yield with_licence(sample, source.licence) if source.licence else sample
+    start = 0
+    versions = entries["version"].to_pylist()
+    for is_left_out, group in itertools.groupby(text.endswith(NOT_READ) for text in versions):
+        files = entries.slice(start, len(list(group)))
+        start += len(files)
+        for row in (_leave_out if is_left_out else _read_files)(source, files):
+            sample = clean_sample(source, row)
+            yield with_licence(sample, source.licence) if source.licence else sample
+
+
+def _leave_out(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
+    """Yield a rejected row for each file of another split. A table or tar is not opened."""
+    if source.kind == "folder":
+        yield from (row | {"error": OTHER_SPLIT_ERROR} for row in _read_files(source, entries))
+        return
+    for uri in entries["uri"].to_pylist():
+        yield sample_row(source, uri, uri, length=0, error=OTHER_SPLIT_ERROR)
 
 
 def _read_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:

@@ -1,6 +1,7 @@
 """Find the files of a source that its `path`, `exclude` and `split` select."""
 
 import logging
+import posixpath
 import re
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -10,7 +11,12 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import suggest_similar_path
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import ArchiveError
-from nextscale.pipelines.sources.formats.file_types import is_hidden, is_table, table_suffix
+from nextscale.pipelines.sources.formats.file_types import (
+    is_hidden,
+    is_table,
+    table_kind,
+    table_suffix,
+)
 from nextscale.pipelines.sources.formats.table_formats import current_files
 from nextscale.pipelines.sources.paths import Place, matcher, names_in_range
 from nextscale.pipelines.sources.records import File
@@ -30,12 +36,24 @@ _LIST_SUFFIXES = (".txt", ".lst")
 _MAY_NAME_SPLIT = re.compile(rf"(?:{_SPLIT})[^/]*$", re.IGNORECASE).search  # This test is faster.
 
 
+class UnclearSplitError(ConfigError):
+    """Only a name suggests a split, and it may as well be a person or a subject."""
+
+
+def ask_for_split(source: Source, path: str) -> UnclearSplitError:
+    return UnclearSplitError(
+        f"source `{source.name}`: {path} is named like a validation or test split, but nothing is "
+        "called train: add `split: all` to read such files, or `split: train` to leave them out"
+    )
+
+
 class SourceFiles(NamedTuple):
     """The files of a source. Members of ZIP archives replace the archives."""
 
     files: list[File]  # The files that the source's paths select.
     beside: list[File]  # Other sidecars and archives in the same folders, which samples may need.
     split_lists: list[File]  # The text files whose names suggest that they list a split.
+    other_splits: list[File]  # The selected files that are not in `files` because of `split`.
 
 
 def select_files(source: Source) -> SourceFiles:
@@ -78,7 +96,14 @@ def select_files(source: Source) -> SourceFiles:
             _require_whole_range(source, place, files)
     lists = [file for file in selected + beside if file.uri.endswith(_LIST_SUFFIXES)]
     lists = [file for file in lists if _MAY_NAME_SPLIT(file.uri) and split_of_list(file.uri)]
-    return SourceFiles(_training_files(source, sorted(selected)), beside, lists)
+    selected.sort()
+    others = _find_other_splits(source, selected)
+    return SourceFiles(
+        [file for file in selected if file.uri not in others],
+        beside,
+        lists,
+        [file for file in selected if file.uri in others],
+    )
 
 
 def _require_whole_range(source: Source, place: Place, files: list[File]) -> None:
@@ -178,10 +203,13 @@ def _without_excluded(source: Source, files: list[File]) -> list[File]:
     return [file for file in files if not is_excluded(file.uri)]
 
 
-def _training_files(source: Source, files: list[File]) -> list[File]:
-    """Drop the files of validation and test splits, unless the source has no others."""
+def _find_other_splits(source: Source, files: list[File]) -> set[str]:
+    """Return the paths of the validation and test splits, unless the source has no others.
+
+    Raises UnclearSplitError if the recipe must decide.
+    """
     if not source.skips_other_splits:
-        return files
+        return set()
 
     # For media files, only folder names count, because train.jpg may simply show a train.
     pattern = _SPLIT_FOLDER if source.kind == "folder" else _SPLIT_WORD
@@ -195,15 +223,16 @@ def _training_files(source: Source, files: list[File]) -> list[File]:
     splits = {uri: _split_of(uri, pattern) for uri in data_uris}
     non_training_uris = {uri for uri in data_uris if splits[uri] == "other"}
     if not non_training_uris or len(non_training_uris) == len(data_uris):
-        return files
+        return set()
 
-    warn_once(
-        f"  source `{source.name}`: {len(non_training_uris):,} files of other splits, such as "
-        f"{min(non_training_uris)}, are not read: set `split: all` to read them"
-    )
-    if source.kind == "folder":  # The sidecars in these folders are dropped, too.
-        return [file for file in files if _split_of(file.uri, pattern) != "other"]
-    return [file for file in files if file.uri not in non_training_uris]
+    is_folder = source.kind == "folder"
+    names = {posixpath.dirname(uri) for uri in data_uris} if is_folder else set(data_uris)
+    names |= {file.uri for file in files if table_kind(file.uri)}
+    if source.split == "auto" and not any(split_of_table(name) == "train" for name in names):
+        raise ask_for_split(source, min(non_training_uris))
+    if is_folder:  # The sidecars in these folders are left out too.
+        return {file.uri for file in files if _split_of(file.uri, pattern) == "other"}
+    return non_training_uris
 
 
 def split_of_table(uri: str) -> str | None:

@@ -48,7 +48,7 @@ from nextscale.pipelines.sources.registry import (
     MODALITIES,
     ColumnLayout,
 )
-from nextscale.pipelines.sources.table_options import Annotations, TableOptions
+from nextscale.pipelines.sources.table_options import PARSING_OPTIONS, Annotations, TableOptions
 
 _HUGGING_FACE_SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
 
@@ -86,8 +86,9 @@ class Source(TableOptions):
     tables: str | tuple[str, ...] = ()
     # Which dataset splits to read. `train` leaves out a validation or test split that the name of a
     # file or folder, a field `split` or a list such as test.txt defines, unless the source has
-    # nothing else. `all` reads every sample.
-    split: Literal["train", "all"] = "train"
+    # nothing else. `all` reads every sample. `auto` is `train`, but stops the run if only names
+    # suggest a split and nothing is called train.
+    split: Literal["auto", "train", "all"] = "auto"
     # The highest allowed ratio of unpacked size to compressed size. Files above it are refused,
     # which protects against decompression bombs.
     max_expansion: float = MAX_EXPANSION
@@ -114,8 +115,8 @@ class Source(TableOptions):
     # The licence of the samples that state none, such as CC-BY-4.0. It becomes their metadata.
     licence: str = ""
     # How to read an image's text file if it has several lines. `separate` treats each line as a
-    # caption, and `together` treats the file as one caption. `auto` separates the lines unless
-    # they look like tags, paragraphs, a list or wrapped text.
+    # caption, and `together` treats the file as one caption. `auto` keeps tags, paragraphs, lists
+    # and wrapped text together, and asks for this setting if each line could be a caption.
     caption_lines: Literal["auto", "separate", "together"] = "auto"
     # The column that holds plain text. It is used for rows that do not contain a chat.
     text_column: str = "text"
@@ -249,6 +250,7 @@ class Source(TableOptions):
     def identity(self) -> dict[str, Any]:
         """The settings that determine the samples. If they change, the source is reindexed."""
         names = [option.name for option in fields(TableOptions)]
+        names = [name for name in names if name not in PARSING_OPTIONS]
         names += ["key_column", "caption_files", "vector_columns"]
         names += [name for name in ("reference", "licence") if getattr(self, name)]
         settings = {name: getattr(self, name) for name in names}
@@ -264,7 +266,7 @@ class Source(TableOptions):
     @property
     def skips_other_splits(self) -> bool:
         """Whether validation and test splits stay out. A reference must be compared as a whole."""
-        return self.split == "train" and not self.reference
+        return self.split != "all" and not self.reference
 
     @property
     def may_repeat_keys(self) -> bool:
@@ -274,7 +276,9 @@ class Source(TableOptions):
     @property
     def storage(self) -> SourceStorage:
         """The storage for the source's root: the deepest folder that contains all of its paths."""
-        return SourceStorage(self._root_and_places[0], max_expansion=self.max_expansion)
+        return SourceStorage(
+            self._root_and_places[0], max_expansion=self.max_expansion, encoding=self.encoding
+        )
 
     @property
     def places(self) -> tuple[Place, ...]:

@@ -2,10 +2,13 @@
 
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Literal
+from typing import ClassVar, Literal
 
 from nextscale.infra.text import AUTO
 
+# These options are part of each CSV file's version instead of the source's identity. Setting one
+# then only changes the rows that it affects, and no video is cut or scored again.
+PARSING_OPTIONS = ("header_line", "quotes")
 SHARD = "{shard}"  # In the path of `Annotations`, this stands for each tar or table of the source.
 
 
@@ -24,11 +27,20 @@ class TableOptions:
     # What separates the `column_names`, without any quoting. The last column gets the rest of the
     # line. By default, a list is split at white space, and the delimiter of CSV is detected.
     delimiter: str = ""
+    # The number of the line with the header of a CSV file, if a title is above it. Empty lines
+    # are always skipped.
+    header_line: int = 1
+    # How a CSV file writes a quote inside a quoted cell: `double` as in RFC 4180, or after a
+    # `backslash` as Spark does. With `none`, quotes are ordinary characters. `auto` is `double` if
+    # the first MiB follows it, and otherwise the choice that gives the most regular rows.
+    quotes: Literal["auto", "double", "backslash", "none"] = "auto"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Annotations(TableOptions):
     """Further tables whose rows add captions and metadata to the samples of a source."""
+
+    not_in_output: ClassVar[tuple[str, ...]] = PARSING_OPTIONS
 
     # A table, or a folder or pattern of tables, relative to the source's `path`. The extension
     # selects the container, and a .npy file is a list of ids. If each tar or table of the source

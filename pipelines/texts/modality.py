@@ -3,6 +3,7 @@
 import json
 from abc import abstractmethod
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from nextscale.infra.schema import Content
 from nextscale.infra.text import decode_text
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError, hash_text, parse
+from nextscale.pipelines.sources.formats.file_types import LIST_ADVICE
 from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
     is_file,
@@ -37,6 +39,9 @@ from nextscale.pipelines.texts.messages import (
     image_columns,
     read_messages,
 )
+
+_HEAD_BYTES = 1 << 20
+_MIN_CORPUS_LINES = 4
 
 
 class Chats(JsonRows):
@@ -185,6 +190,18 @@ class Texts(Chats):
                 errors[i] = failure("load", "bad_text", f"{rows['uri'][i]}: {error}")
         return [contents]
 
+    def describe_unused(self, source: Source, samples: list[Row]) -> str:
+        """Also warn about a folder with a few files that may have a text in each line."""
+        if source.kind != "folder":
+            return super().describe_unused(source, samples)
+        files = [row["uri"] for row in samples if row["uri"].endswith(".txt") and row.get("length")]
+        for uri in files:
+            with suppress(OSError):
+                head = source.storage.read(uri, 0, _HEAD_BYTES)
+                if _has_text_per_line(head.strip().splitlines(), min_lines=2 * len(samples)):
+                    return f"{uri} is one sample: {LIST_ADVICE}"
+        return ""
+
     def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
         """Hash each text or chat, without differences in white space."""
         contents: list[list[Content]] = []
@@ -217,6 +234,11 @@ class Texts(Chats):
         if text is None:
             return super().parse_other(source, values)
         return {"text": strip_end_tokens(text) if isinstance(text, str) else text}
+
+
+def _has_text_per_line(lines: list[bytes], min_lines: int) -> bool:
+    """Return whether a file has many lines, and no blank ones that separate paragraphs."""
+    return len(lines) >= max(min_lines, _MIN_CORPUS_LINES) and all(map(bytes.strip, lines))
 
 
 def _join_parts(parts: tuple[Any, ...]) -> Any:

@@ -11,7 +11,6 @@ module. Only ``--verify`` reads all bytes of the workspace (see `proof`), and `t
 that search to show that the steps are complete.
 """
 
-import io
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
@@ -22,7 +21,6 @@ from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.messages import echo
-from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.schema import UNCERTAIN_COPY
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.catalog_file import write_catalog, write_tag_catalog
@@ -36,7 +34,6 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.tags import list_tags
-from nextscale.infra.text import read_text
 from nextscale.infra.wording import count_of
 from nextscale.pipelines.decisions.duplicates.index import (
     INDEX_FOLDER,
@@ -49,8 +46,6 @@ from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.sources.formats.file_types import table_kind
-from nextscale.pipelines.sources.formats.text_tables import read_rows
 from nextscale.pipelines.stages.pack.remove_documents import affected_packs, erase_documents
 from nextscale.pipelines.summary.subset import stored_subsets
 from nextscale.pipelines.withdraw.blocked_data import withdraw_samples
@@ -67,6 +62,7 @@ from nextscale.pipelines.withdraw.purge_packs import (
 )
 from nextscale.tools.forget.condition import METADATA
 from nextscale.tools.forget.datasets import Datasets
+from nextscale.tools.forget.id_files import read_ids
 from nextscale.tools.forget.proof import find_remains
 from nextscale.tools.forget.purge_answers import (
     AffectedAnswers,
@@ -167,7 +163,7 @@ def forget_samples(
         if not request.dry_run:
             upgrade_workspace(storage, parallel_map)
         with lock:
-            names = _read_names(request.ids) if request.ids else []
+            names = read_ids(request.ids) if request.ids else []
             interrupted = load_pending(storage)
             if interrupted is None:
                 return _carry_out(datasets, _select(datasets, request, names), request)
@@ -377,23 +373,6 @@ def _print_remains(datasets: Datasets, removal: Removal, request: Request) -> li
     if remains:
         echo("not finished: delete these files or their samples, and run the command again")
     return remains
-
-
-def _read_names(path: str) -> list[str]:
-    """Read the sample ids or keys in the file of --ids: one per line, or per row of a CSV file."""
-    try:
-        text = read_text(path)
-    except OSError as error:
-        raise ConfigError(f"--ids {path}: {error.strerror}") from None
-    names = text.split("\n")
-    if table_kind(path) == "csv":
-        rows = list(read_rows(io.StringIO(text), ",", has_header=False))
-        for row in rows:
-            if row.problem:
-                raise ConfigError(f"--ids {path}: {row.problem}")
-        names = [unescape_cell(",".join(row.cells).rstrip(",")) for row in rows]
-    names = [name.strip() for name in names if name.strip()]
-    return names[1:] if names and names[0].lower() in ("sample_id", "key") else names
 
 
 def find_places(storage: Storage, removal: Removal) -> Places:

@@ -113,7 +113,7 @@ def _path_words(path: str) -> list[str]:
 
 def examine_source(new: NewSource, *, with_captions: bool, with_crawl: bool) -> NewSource:
     """Read the first samples of a source. Mistakes are left to the check of the whole recipe."""
-    if new.layout.open_line:
+    if new.layout.open_line and not new.layout.assumed:
         return new
     with suppress(ConfigError):
         source = new.layout.source(new.path)

@@ -1,6 +1,5 @@
 """``nextscale sql QUERY``: a DuckDB query over all tables of a workspace."""
 
-import glob
 import io
 import os
 import re
@@ -23,14 +22,13 @@ from nextscale.infra.plain_text import (
     escape_cell_sql,
     for_terminal,
     for_terminal_sql,
-    unescape_cell,
 )
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.sql.scope import Scope
 from nextscale.infra.standard_streams import has_lost_reader
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.text import read_text
+from nextscale.pipelines.sources.formats.small_tables import read_user_table
 
 SUFFIXES = {
     ".csv": "csv",
@@ -107,7 +105,7 @@ def run_query(
     for table in tables:
         name, _, path = table.rpartition("=")
         try:
-            con.register(name or Path(path).stem, _read_table(path))
+            con.register(name or Path(path).stem, read_user_table(path))
         except (duckdb.Error, OSError) as error:
             raise ConfigError(f"--table {table}: {str(error).splitlines()[0]}") from None
 
@@ -126,25 +124,6 @@ def run_query(
         if scope:
             place = f"`{scope.mixture or scope.datasets[0]}` in {storage.root}"
         raise ConfigError(explain_query_error(error, query, place)) from None
-
-
-def _read_table(path: str) -> pa.Table:
-    """Read a user's file. Each line of a text file is a row, with the column ``text``."""
-    if path.lower().endswith(".txt"):
-        lines = filter(None, map(str.strip, read_text(path).split("\n")))
-        return pa.table({"text": pa.array(lines, pa.string())})
-    pattern = glob.escape(path) if os.path.exists(path) else path
-    # This needs a separate connection, because that of the query can only read the workspace.
-    rows = duckdb.connect().sql(f"FROM {literal(pattern)}").to_arrow_table()
-    if not path.lower().endswith(".csv"):
-        return rows
-    columns = [
-        pa.array([cell and unescape_cell(cell) for cell in column.to_pylist()], column.type)
-        if pa.types.is_string(column.type)
-        else column
-        for column in rows.columns
-    ]
-    return pa.table(columns, [unescape_cell(name) for name in rows.column_names])
 
 
 def _show_all(rows: duckdb.DuckDBPyRelation) -> None:

@@ -1,13 +1,15 @@
 """Decide whether the lines of a text file are several captions, tags, or one wrapped caption.
 
 OneTrainer and kohya-ss/sd-scripts (with `enable_wildcard`) read one caption per line. However,
-captioning models also write paragraphs and lists, and editors wrap long lines. When in doubt, the
-lines stay together, because a fragment would be a wrong caption.
+captioning models also write paragraphs and lists, and editors wrap long lines. If both readings are
+possible, only the source's ``caption_lines`` decides, because a fragment would be a wrong caption.
 """
 
 import re
 from itertools import pairwise
 from statistics import median
+
+UNDECIDED = "caption_lines"  # The type of error for a file with two possible readings.
 
 _SENTENCE_END = re.compile(r"[.!?。！？][\"'”’)]*$")
 # Lines that cannot be a caption on their own.
@@ -16,9 +18,6 @@ _FRAGMENT = re.compile(
     r"|([-*•#]|\d+[.)] |(\w+ ){0,2}\w+: ).*"  # A list item, a heading, or `Style: watercolour`.
     r"|.*([,;:，、：-]| (a|an|the|of|in|on|at|to|with|and|or|is|are))",  # An unfinished sentence.
     re.ASCII,
-)
-_REFERS_BACK = re.compile(
-    r"(It|Its|He|His|She|Her|They|Their|Behind|(The|In the) (back|fore)ground|The overall)\b"
 )
 _MIN_WRAPPED_CHARS = 60  # Editors do not wrap shorter lines.
 
@@ -40,7 +39,7 @@ def join_tags(text: str) -> str | None:
     if len(lines) < 2:
         return None
     # Each line may be a complete list of tags, and a wrapped line may end within a tag.
-    are_lists = "," in text and bool(split_lines(text, "auto"))
+    are_lists = "," in text and may_be_several(text)
     is_wrapped = any(len(line) >= _MIN_WRAPPED_CHARS and " " in line for line in lines[:-1])
     if are_lists or is_wrapped:
         return None
@@ -56,33 +55,31 @@ def join_tags(text: str) -> str | None:
     return ", ".join(tags)
 
 
-def split_lines(text: str, mode: str) -> tuple[str, ...]:
-    """Split a text into one caption per line, or return () if the whole text is one caption.
+def split_lines(text: str) -> tuple[str, ...]:
+    """Return the lines of a text that are not blank, or () if it only has one."""
+    lines = tuple(filter(None, map(str.strip, text.splitlines())))
+    return lines if len(lines) > 1 else ()
 
-    Args:
-        text: The content of an image's text file.
-        mode: "separate" always splits, and "together" never does. "auto" splits unless the lines
-            look like paragraphs, a list or wrapped text.
-    """
+
+def may_be_several(text: str) -> bool:
+    """Return whether each line could be a caption, unlike in paragraphs, lists and wrapped text."""
     lines = [line.strip() for line in text.strip().splitlines()]
-    if len(lines) < 2 or mode == "together":
-        return ()
-    if mode == "auto":
-        if any(_FRAGMENT.fullmatch(line) for line in lines):
-            return ()
-        if any(_continues(line, following) for line, following in pairwise(lines)):
-            return ()
-    return tuple(line for line in lines if line)
+    if len(lines) < 2 or any(_FRAGMENT.fullmatch(line) for line in lines):
+        return False
+    return not any(_continues(line, following) for line, following in pairwise(lines))
+
+
+def is_whole_sentence(line: str) -> bool:
+    return _SENTENCE_END.search(line) is not None
 
 
 def _continues(line: str, following: str) -> bool:
-    """Guess whether ``following`` continues the sentence or description in ``line``."""
-    # After a complete sentence, only an opening such as "It" or "Behind" continues the caption.
-    if _SENTENCE_END.search(line):
-        return _REFERS_BACK.match(following) is not None
+    """Return whether ``following`` seems to continue the sentence in ``line``."""
+    if is_whole_sentence(line):
+        return False
     starts_sentence = line[0].isupper()
     if following[0].isupper():  # A wrapped sentence may continue with a proper name.
         return starts_sentence and len(line) >= _MIN_WRAPPED_CHARS
     # The lines are one wrapped sentence if the first starts like a sentence, or if the second ends
     # like one.
-    return starts_sentence or _SENTENCE_END.search(following) is not None
+    return starts_sentence or is_whole_sentence(following)

@@ -32,7 +32,12 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
     source_columns,
 )
-from nextscale.pipelines.sources.formats.text_tables import TextRow, describe_long_line
+from nextscale.pipelines.sources.formats.text_tables import (
+    MAX_TITLE_LINES,
+    TextRow,
+    describe_long_line,
+    guess_header_line,
+)
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
 from nextscale.pipelines.sources.records import (
@@ -47,7 +52,7 @@ from nextscale.pipelines.sources.records import (
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.sources.table_options import TableOptions
 
-VERSION = "|2"  # It is part of the version of each file. Increase it when cells are read otherwise.
+VERSION = "|3"  # It is part of the version of each file. Increase it when cells are read otherwise.
 AHEAD_BYTES = 4 << 20  # The read-ahead for tables in an object store.
 PIECE_BYTES = 128 << 20  # Larger files are indexed in pieces of at least this size.
 
@@ -68,7 +73,10 @@ def list_entries(
         uri = min(non_empty or tables).uri
         with source.storage.open(uri, AHEAD_BYTES) as file:
             header = next(read_cells(file, uri, source)).cells
-        find_columns(uri, _schema(uri, header))  # This only validates the header.
+        try:
+            find_columns(uri, _schema(uri, header))  # This only validates the header.
+        except WrongSchemaError as error:
+            raise WrongSchemaError(advise_on_header(source, uri) or str(error)) from None
 
     pieces = []
     for table in tables:
@@ -76,6 +84,27 @@ def list_entries(
         for start in range(0, max(table.size_bytes, 1), step):
             pieces.append(table._replace(start=start))
     return pieces
+
+
+def advise_on_header(source: Source, uri: str) -> str:
+    """Return the line to add to the recipe if a table's first row is not its header, or else ""."""
+    if table_kind(uri) != "csv" or source.column_names:
+        return ""
+    with source.storage.open(uri, AHEAD_BYTES) as file:
+        head = list(itertools.islice(read_lines(file, source.encoding), MAX_TITLE_LINES))
+        file.seek(0)
+        cells = next(read_cells(file, uri, source)).cells
+    number = guess_header_line(head)
+    if any(map(is_web_address, cells)):  # Conceptual Captions has such tables.
+        names = ", ".join("url" if is_web_address(cell) else "caption" for cell in cells[:20])
+        return f"{uri} has no header: name its columns, as in `column_names: [{names}]`"
+    if number > source.header_line:
+        return f"{uri} has lines above the header: add `header_line: {number}`"
+    return ""
+
+
+def is_web_address(cell: str) -> bool:
+    return cell.startswith(("http://", "https://"))
 
 
 def _piece_bytes(uri: str, size_bytes: int) -> int:
@@ -207,7 +236,9 @@ def read_cells(file: BinaryIO, uri: str, options: TableOptions) -> Iterator[Text
 
     delimiter = options.delimiter if len(options.delimiter) == 1 else ""
     delimiter = delimiter or ("\t" if table_suffix(uri) == "tsv" else "")
-    all_rows = text_tables.read_rows(lines, delimiter, has_header=not names)
+    all_rows = text_tables.read_rows(
+        lines, delimiter, header_line=options.header_line, quotes=options.quotes
+    )
     rows = (row for row in all_rows if row.problem or len(row.cells) > 1 or "".join(row.cells))
     yield from rows if names else _with_header(rows, uri)
 
@@ -234,11 +265,7 @@ def _with_header(rows: Iterator[TextRow], uri: str) -> Iterator[TextRow]:
     if first.problem:
         raise ValueError(f"the header of {uri} cannot be read, because {first.problem}")
     header = [name.strip() for name in first.cells]
-    if any(name.startswith(("http://", "https://")) for name in header):
-        # A first line with a URL is data, as in Conceptual Captions.
-        yield TextRow(0, 0, ["url" if cell.startswith("http") else "caption" for cell in header])
-        yield from itertools.chain([first], rows)
-    elif header.count("") < 2:
+    if header.count("") < 2:
         yield from itertools.chain([first._replace(cells=header)], rows)
     else:
         yield first._replace(cells=[name for name in header if name])

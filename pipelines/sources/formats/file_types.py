@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.pipelines.sources.compressed import compression_of, is_packed
+from nextscale.pipelines.sources.compressed import JOIN_VOLUMES, compression_of, is_packed
 from nextscale.pipelines.sources.records import File, SourceEntry
 from nextscale.pipelines.sources.registry import CONTAINER_KINDS
 from nextscale.pipelines.sources.source import Modality, Source
@@ -41,6 +41,7 @@ TABLES = {
 # limit on their number bounds the repeated work.
 MAX_PIECES = 16
 LARGE_BYTES = 16 << 20  # A larger compressed file forms a part of its own.
+LIST_ADVICE = "if each line is a text, set `kind: list` and `column_names: [text]`"
 _MAX_DESCRIBED_SUFFIXES = 5
 # Advice for the user if a source only contains files with these extensions.
 _FIXES = {
@@ -162,6 +163,10 @@ def describe_files(files: Iterable[File]) -> str:
 def find_fix(modality: Modality, files: Iterable[File]) -> str:
     """Advise how to read files that a source ignores. The largest file of a known type decides."""
     for file in sorted(files, key=lambda file: -file.size_bytes):
+        if re.search(r"\.(zip|7z)\.\d+$", file.uri):
+            return "join the volumes, as in `cat NAME.zip.* > NAME.zip`, or unpack them"
+        if re.search(r"\.z\d\d+$", file.uri):
+            return f"find all volumes of the archive, and {JOIN_VOLUMES}"
         suffix = table_suffix(file.uri)
         kind = table_kind(file.uri)
         if kind in modality.kinds and kind != "list":  # Most text files are not lists.

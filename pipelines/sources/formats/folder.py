@@ -19,11 +19,12 @@ from nextscale.infra.text import compose
 from nextscale.pipelines.sources.annotations import (
     NOTES,
     AnnotationTable,
+    check_header,
     normalize_name,
     open_table,
     read_notes,
 )
-from nextscale.pipelines.sources.formats.file_types import split_name
+from nextscale.pipelines.sources.formats.file_types import LIST_ADVICE, split_name
 from nextscale.pipelines.sources.formats.metadata import (
     SIDECARS,
     Note,
@@ -75,7 +76,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
             folder, _, name = file.uri.rpartition("/")
             is_joined = any(settings.covers(file.uri) for settings in source.annotations)
             if name.lower() in METADATA_TABLES and not is_joined:
-                table = file._replace(version=file.version + reader_version(file.uri))
+                table = file._replace(version=file.version + reader_version(source, file.uri))
                 tables_by_folder.setdefault(folder, table)
 
     sidecars_by_stem = group_sidecars(source, files)
@@ -211,18 +212,34 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
             values["error"] = zip_problem(source, uri)
         elif not source.modality.is_streamed and entry["size_bytes"] > max_bytes:
             message = f"{uri} has {entry['size_bytes']:,} bytes, the limit is {max_bytes:,}"
+            message += f": {LIST_ADVICE}" if split_name(uri)[1] == "txt" else ""
             values["error"] = failure("index", "too_large", message)
         yield sample_row(source, clip_key(uri, source.video_stream), uri, **values)
 
 
-def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
-    """Return the note for each file from one of the `METADATA_TABLES`, which has its exact path."""
+def check_metadata_table(source: Source, entry: SourceEntry) -> None:
+    """Raise ValueError if the metadata table of a file needs a ``header_line``."""
+    for table in entry.sidecars or ():
+        if table.lower().endswith(METADATA_TABLES):
+            settings = _table_settings(source, table)
+            check_header(settings, open_table(source, settings))
+
+
+def _table_settings(source: Source, table: str) -> Annotations:
+    """Return the settings with which one of the `METADATA_TABLES` is read."""
     own_column = getattr(source, source.modality.file_option)
-    settings = Annotations(
+    return Annotations(
         path=table,
         column=f"file_name|{source.media}_file_name|{own_column}",
         caption_column=source.caption_column,
+        header_line=source.header_line,
+        quotes=source.quotes,
     )
+
+
+def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
+    """Return the note for each file from one of the `METADATA_TABLES`, which has its exact path."""
+    settings = _table_settings(source, table)
     notes = _read_whole_table(source, settings, open_table(source, settings))
     folder = posixpath.dirname(table) or "."
     keys = {uri: normalize_name(source, posixpath.relpath(uri, folder)) for uri in uris}

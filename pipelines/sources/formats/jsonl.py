@@ -43,6 +43,8 @@ from nextscale.pipelines.sources.source import Source
 PIECE_BYTES = 8 << 20  # The size of the pieces in which an uncompressed file is indexed.
 LARGE_PIECE_BYTES = 32 << 20  # The minimum piece size for arrays and compressed files.
 
+ORIENT_ADVICE = 'save it with an object for each row, in pandas with `orient="records"`'
+
 _UTF8_BOM = b"\xef\xbb\xbf"
 # Matches the start of a pretty-printed object, such as the description of a dataset.
 _MULTILINE_OBJECT = re.compile(rb"(\xef\xbb\xbf)?\s*\{\s*\n")
@@ -260,7 +262,9 @@ def parse_object(line: bytes, encoding: str = AUTO) -> dict[str, Any]:
     except ValueError as error:
         raise TextError("bad_json", f"the line is not JSON: {error}") from None
     if not isinstance(values, dict):
-        raise TextError("bad_json", f"the line is {type(values).__name__}, expected an object")
+        advice = f": {ORIENT_ADVICE}" if isinstance(values, list) else ""
+        message = f"the line is {type(values).__name__}, expected an object{advice}"
+        raise TextError("bad_json", message)
     return values
 
 

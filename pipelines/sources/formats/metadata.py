@@ -11,7 +11,12 @@ from nextscale.infra.schema import SOURCE_TEXTS
 from nextscale.infra.text import ENCODING_ADVICE, decode_text
 from nextscale.operators.metadata_fields import OMITTED, SIDECAR_ERROR
 from nextscale.pipelines.sources.fields import find_value
-from nextscale.pipelines.sources.formats.caption_lines import join_tags, split_lines
+from nextscale.pipelines.sources.formats.caption_lines import (
+    UNDECIDED,
+    join_tags,
+    may_be_several,
+    split_lines,
+)
 from nextscale.pipelines.sources.formats.placeholders import replace_placeholders
 from nextscale.pipelines.sources.limits import MAX_DEPTH, MAX_FIELD_BYTES, MAX_ROW_BYTES
 from nextscale.pipelines.sources.records import Row, failure
@@ -23,6 +28,12 @@ SEVERAL = "captions"  # The metadata field that collects captions from several l
 WEIGHTS = "caption_weights"  # The metadata field with a weight for each caption of a list.
 # Sidecar extensions in order of preference. kohya-ss/sd-scripts reads `.caption` by default.
 SIDECARS = ("json", "txt", "caption", "text")
+
+# R, pandas, databases and spreadsheets write these for a missing value. The case matters, because
+# "Nan" and "Null" are names. "None" is a word.
+MISSING_MARKS = frozenset(
+    r"NA N/A n/a <NA> NaN nan NULL null \N #N/A #NA #NULL! #NAME? #NUM! #REF! #VALUE!".split()
+)
 
 _LOST_CHARACTER = "\ufffd"  # Decoders write this in place of bytes that they cannot read.
 _MAX_WEIGHT = 1e30
@@ -44,6 +55,7 @@ class Note(NamedTuple):
     # Several captions, as strings or as {text, weight}. If present, they replace `caption`.
     several: tuple[Any, ...] = ()
     texts: Sequence[Text] = ()  # The captions of all rows, if a table has several for the sample.
+    undecided: str = ""  # The name of the file, if its lines may be one caption or several.
 
     @property
     def may_have_list(self) -> bool:
@@ -75,7 +87,7 @@ def split_caption(
     """
     caption = None if name is None else values[name]
     if isinstance(caption, list):
-        texts = [text for text in map(_caption_text, caption) if text.strip()]
+        texts = [text for text in map(_caption_text, caption) if _has_text(text)]
         if not texts:
             return None, values
         is_tag_list = re.search("tag|keyword|label", name or "", re.IGNORECASE)
@@ -88,8 +100,19 @@ def split_caption(
     return sanitize_text(caption), {key: values[key] for key in values if key != name}
 
 
+def _has_text(caption: str | None) -> bool:
+    """Return whether a caption is neither blank nor one of the `MISSING_MARKS`."""
+    text = (caption or "").strip()
+    return bool(text) and text not in MISSING_MARKS
+
+
 def clean_caption(text: str) -> str:
-    """Replace the placeholders of other tools, and repair wrongly decoded UTF-8, as in "cafÃ©"."""
+    """Replace the placeholders of other tools, and repair wrongly decoded UTF-8, as in "cafÃ©".
+
+    One of the `MISSING_MARKS` gives "".
+    """
+    if text.strip() in MISSING_MARKS:
+        return ""
     if not text.isascii():
         import ftfy  # Queries import this module without the extra `curate`.
 
@@ -201,7 +224,7 @@ def _find_caption_list(
     caption_fields = {*CAPTION_COLUMNS, SEVERAL, column.lower()}
     for name, value in metadata.items():
         if name.lower() in caption_fields and isinstance(value, list):
-            items = [item for item in value if _caption_text(item).strip()]
+            items = [item for item in value if _has_text(_caption_text(item))]
             if items and clean_caption(_caption_text(items[0])) == clean_caption(caption or ""):
                 return items
     return None
@@ -311,13 +334,13 @@ def read_sidecar(source: Source, name: str, content: bytes | BaseException) -> N
         text = decode_text(content, source.encoding)
         if name.lower().endswith(".json"):
             return _parse_json_sidecar(source, text)
-        return _parse_text_sidecar(source, text)
+        return _parse_text_sidecar(source, name, text)
     except ValueError as error:
         # The image of a reference must be compared, even without its caption.
         return Note() if source.reference else Note(problem=f"{name}: {error}")
 
 
-def _parse_text_sidecar(source: Source, text: str) -> Note:
+def _parse_text_sidecar(source: Source, name: str, text: str) -> Note:
     """Parse a text file as one or several captions. YOLO bounding boxes become metadata instead."""
     lines = text.strip().splitlines()
     if lines and all(_YOLO_BOX.fullmatch(line) for line in lines):
@@ -327,7 +350,11 @@ def _parse_text_sidecar(source: Source, text: str) -> Note:
     tags = None if mode == "separate" else join_tags(caption or "")
     if tags:
         return Note(tags)
-    return Note(caption, several=split_lines(caption or "", mode))
+    is_undecided = mode == "auto" and may_be_several(caption or "")
+    # The captions of a reference are only compared, so a fragment does no harm.
+    if mode == "separate" or (is_undecided and source.reference):
+        return Note(caption, several=split_lines(caption or ""))
+    return Note(caption, undecided=name if is_undecided else "")
 
 
 def _parse_json_sidecar(source: Source, text: str) -> Note:
@@ -364,10 +391,14 @@ def combine(notes: Iterable[Note]) -> dict[str, Any]:
     """
     notes = list(notes)
     # `several` lists a sidecar's captions if it has more than one.
-    captioned = next(
-        (note for note in notes if note.several or (note.caption or "").strip()), Note()
-    )
-    caption = _caption_text(captioned.several[0]) if captioned.several else captioned.caption
+    captioned = next((note for note in notes if note.several or _has_text(note.caption)), Note())
+    if captioned.undecided:
+        message = (
+            f"{captioned.undecided} has several lines: add `caption_lines: together` to the source "
+            "if they are one caption, or `caption_lines: separate` if each is a caption"
+        )
+        return {"error": failure("index", UNDECIDED, message)}
+    caption = next(filter(_has_text, captioned.several), None) or captioned.caption
     problem = next((note.problem for note in notes if note.problem), None)
     if problem and not caption:
         return {"error": failure("index", "bad_sidecar", problem)}

@@ -43,10 +43,11 @@ class ParquetGroups:
 
     def read_group(self, group: int, columns: list[str]) -> Iterator[pa.RecordBatch]:
         metadata = self.file.metadata.row_group(group)
+        names = set(columns)
         total_bytes = 0
         for i in range(metadata.num_columns):
             column = metadata.column(i)
-            if column.path_in_schema.split(".")[0] in columns:
+            if column.path_in_schema.split(".")[0] in names:
                 total_bytes += column.total_uncompressed_size
 
         rows_that_fit = metadata.num_rows * _CHUNK_BYTES // max(total_bytes, 1)

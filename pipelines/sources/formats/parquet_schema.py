@@ -32,7 +32,7 @@ def source_columns(source: Source, uri: str, schema: pa.Schema) -> Columns:
 def all_columns(uri: str, schema: pa.Schema) -> Columns:
     """Sort any table's columns into those with embedded files and all others."""
     binary = [field.name for field in schema if has_bytes(field.type)]
-    others = [name for name in schema.names if name not in binary]
+    others = [field.name for field in schema if not has_bytes(field.type)]
     return Columns(media=binary, caption=None, metadata=others)
 
 
@@ -72,7 +72,7 @@ def _advise(uri: str, option: str, names: list[str]) -> str:
         return fix
     if len(names) == 1 and any(delimiter in names[0] for delimiter in DELIMITERS):
         return f"its header is one cell, {names[0]!r:.100}, so set `delimiter`"
-    return f"{fix}, or delete any lines above the header"
+    return f"{fix}, or set `header_line` if there are lines above the header"
 
 
 def is_text(type_: pa.DataType) -> bool:

@@ -57,7 +57,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
         if is_table(source, file.uri) and (not folders or file.uri in folders):
             # A table is indexed again if its version changes, which therefore includes its folder.
             version = file.version + folders.get(file.uri, "") + arrays_version(source, file.uri)
-            version += reader_version(file.uri)
+            version += reader_version(source, file.uri)
             table = file._replace(version=version)
             tables_by_kind.setdefault(table_kind(file.uri), []).append(table)
 
@@ -78,9 +78,13 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     return entries
 
 
-def reader_version(uri: str) -> str:
+def reader_version(options: TableOptions, uri: str) -> str:
     """Return a text for a table's version, so that it is read again if its reader has changed."""
-    return csv.VERSION if table_kind(uri) == "csv" else ""
+    if table_kind(uri) != "csv":
+        return ""
+    # Other quotes may change a row's text, so they extend the file's date (see `with_versions`).
+    quotes = "" if options.quotes == TableOptions.quotes else options.quotes
+    return f"{quotes}{csv.VERSION}|{options.header_line}"
 
 
 def _read_table_list(source: Source) -> dict[str, str]:
@@ -137,7 +141,7 @@ def _locate_file(finder: FileFinder, table: str, row: Row) -> None:
 def find_file(source: Source, uri: str) -> File | None:
     """Return the size and version of a file of a source, or None if it is missing."""
     try:
-        version = source.storage.version(uri) + reader_version(uri)
+        version = source.storage.version(uri) + reader_version(source, uri)
         return File(uri, source.storage.stored_size(uri), version)
     except MISSING:
         return None

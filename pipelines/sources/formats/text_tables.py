@@ -9,14 +9,15 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 from nextscale.infra.global_settings import SharedSettings
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 
 DELIMITERS = ",;\t|"
-MAX_TITLE_LINES = 10
+MAX_TITLE_LINES = 10  # `guess_header_line` searches this many lines.
+_MAX_NAME_WORDS = 4  # A longer cell is not the name of a column.
 _BATCH_CHARS = 1 << 16
 _SAMPLE_CHARS = 1 << 20  # This much text after the first quote decides how quotes are read.
 
@@ -24,12 +25,15 @@ _Dialect = dict[str, Any]
 _DOUBLED: _Dialect = {"skipinitialspace": True, "strict": True}  # RFC 4180, Excel and pandas.
 _BACKSLASH = _DOUBLED | {"escapechar": "\\"}  # Spark.
 _UNQUOTED: _Dialect = {"skipinitialspace": True, "quoting": csv.QUOTE_NONE}  # "\t".join(cells).
+_DIALECTS = {"double": _DOUBLED, "backslash": _BACKSLASH, "none": _UNQUOTED}
+# A TSV file is a regular table both with and without quoting, but their rows differ.
+_AMBIGUOUS = dict(_DOUBLED)
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*')  # Excel writes and reads this line.
-_COLUMN_NAME = re.compile(r"([a-z_][a-z0-9_]*|(?i:text|caption|prompt|content|url|key))\s*")
 _QUOTED = re.compile(r'"[^"]*"')
-# A quoted cell with both a tab and a line break is more likely two rows with stray quotes.
-_QUOTED_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:(?:[^"\t]|"")*+|(?:[^"\r\n]|"")*+)"(?![^\t\r\n])')
+_QUOTED_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:[^"]|"")*+"(?![^\t\r\n])')
+# Among stray quotes, a quoted cell with both a tab and a line break is more likely two rows.
+_PLAIN_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:(?:[^"\t]|"")*+|(?:[^"\r\n]|"")*+)"(?![^\t\r\n])')
 _DOUBLED_QUOTE = re.compile(rf'[^{DELIMITERS}\r\n]""|""[^{DELIMITERS}\r\n]')  # No empty cell.
 _LONE_BACKSLASH = re.compile(r'(\\["\\])|\\')
 
@@ -44,19 +48,31 @@ class TextRow(NamedTuple):
 
 
 def read_rows(
-    lines: Iterator[str], delimiter: str = "", *, has_header: bool = True
+    lines: Iterator[str], delimiter: str = "", *, header_line: int = 1, quotes: str = "auto"
 ) -> Iterator[TextRow]:
-    """Yield the rows of a CSV or TSV table. A title above the header is left out.
+    """Yield the rows of a CSV or TSV table, starting with its first row that is not empty.
 
     Args:
         lines: The result of `infra.text.read_lines`.
         delimiter: What separates the cells. By default, it is found in the first row.
-        has_header: Whether the first row has the names of the columns.
+        header_line: See `TableOptions`.
+        quotes: See `TableOptions`.
     """
-    head = list(islice(lines, MAX_TITLE_LINES))
-    num_skipped, delimiter = _find_first_row(head, delimiter, has_header=has_header)
-    lines = chain(head[num_skipped:], lines)
-    last = TextRow(num_skipped, sum(map(len, head[:num_skipped])), [])
+    last = TextRow(0, 0, [])
+    for line in lines:
+        declared = _SEPARATOR_LINE.fullmatch(line)
+        if declared:
+            delimiter = declared[1]
+        elif last.line + 1 >= header_line and _is_filled(line):
+            delimiter = delimiter or _find_delimiter(line)
+            lines = chain([line], lines)
+            break
+        last = TextRow(last.line + 1, last.end + len(line), [])
+    else:
+        return
+    if quotes != "auto":
+        yield from _parse(lines, delimiter, _DIALECTS[quotes], last)
+        return
 
     # All dialects agree on the lines before the first quote.
     sample: list[str] = []
@@ -66,7 +82,7 @@ def read_rows(
         last = row
         yield row
     if sample:
-        sample += _take_chars(lines, _SAMPLE_CHARS)
+        _extend_sample(sample, lines)
         dialect = _choose_dialect(sample, delimiter, width)
         yield from _parse(chain(sample, lines), delimiter, dialect, last)
 
@@ -80,47 +96,52 @@ def _until_quote(lines: Iterator[str], rest: list[str]) -> Iterator[str]:
         yield line
 
 
-def _take_chars(lines: Iterator[str], num_chars: int) -> Iterator[str]:
+def _extend_sample(sample: list[str], lines: Iterator[str]) -> None:
+    """Append about `_SAMPLE_CHARS` to the lines in ``sample``, and try to end outside of quotes."""
+    num_chars = 0
+    num_quotes = sum(line.count('"') for line in sample)
     for line in lines:
-        yield line
-        num_chars -= len(line)
-        if num_chars <= 0:
+        sample.append(line)
+        num_chars += len(line)
+        num_quotes += line.count('"')
+        if num_chars >= _SAMPLE_CHARS * (2 if num_quotes % 2 else 1):
             return
 
 
-def _find_first_row(head: list[str], delimiter: str, *, has_header: bool) -> tuple[int, str]:
-    """Return the number of lines above a table's first row, and its delimiter."""
+def _is_filled(line: str) -> bool:
+    return bool(line.strip(f"{DELIMITERS} \r\n"))
+
+
+def _find_delimiter(line: str) -> str:
+    return max(DELIMITERS, key=_QUOTED.sub("", line).count)
+
+
+def guess_header_line(head: list[str]) -> int:
+    """Guess `TableOptions.header_line` from the first lines of a file, for `init` and advice.
+
+    A title has only its first cell filled, or is a comment, and the table below has more columns.
+    """
     filled = [
-        (number, line) for number, line in enumerate(head) if line.strip(f"{DELIMITERS} \r\n")
+        (number, line)
+        for number, line in enumerate(head, start=1)
+        if _is_filled(line) and not _SEPARATOR_LINE.fullmatch(line)
     ]
-    if filled and (declared := _SEPARATOR_LINE.fullmatch(filled[0][1])):
-        delimiter = declared[1]
-        filled.pop(0)
-    if not filled:
-        return len(head), delimiter or ","
-
-    def find_delimiter(line: str) -> str:
-        return delimiter or max(DELIMITERS, key=_QUOTED.sub("", line).count)
-
-    first_number, first_line = filled[0]
-    # A table with one column may have delimiters in its texts.
-    if has_header and not _COLUMN_NAME.fullmatch(first_line):
-        for position, (number, line) in enumerate(filled):
-            found = find_delimiter(line)
-            cells = _QUOTED.sub("x", line).rstrip("\r\n").split(found)
-            is_comment = line.startswith("# ")
-            if sum(map(bool, cells)) > 1 and not is_comment:
-                is_last = position == len(filled) - 1
-                if not is_last and found in filled[position + 1][1]:
-                    return number, found
-                break
-    return first_number, find_delimiter(first_line)
+    for position, ((number, line), (_, following)) in enumerate(pairwise(filled)):
+        delimiter = _find_delimiter(line)
+        cells = _QUOTED.sub("x", line).rstrip("\r\n").split(delimiter)
+        if line.count('"') % 2:  # A cell continues in the next line, so the table has begun.
+            break
+        if any(cells[1:]) and not line.startswith("# "):
+            # A table with one column may have delimiters in its texts.
+            are_names = all(len(cell.split()) <= _MAX_NAME_WORDS for cell in cells)
+            return number if position and are_names and delimiter in following else 1
+    return 1
 
 
 def _choose_dialect(sample: list[str], delimiter: str, width: int) -> _Dialect:
-    """Return the way to read quotes that gives the fewest rows without ``width`` cells.
+    """Return RFC 4180 if the sample follows it, or else the dialect with the fewest bad rows.
 
-    A ``width`` of 0 stands for that of the sample's first row.
+    A bad row does not have ``width`` cells. A ``width`` of 0 stands for that of the first row.
     """
 
     def count_bad(dialect: _Dialect) -> int:
@@ -135,11 +156,20 @@ def _choose_dialect(sample: list[str], delimiter: str, width: int) -> _Dialect:
         has_doubled = _DOUBLED_QUOTE.search(unescaped.replace('\\"', "x"))
         dialects.insert(1 if has_doubled else 0, _BACKSLASH)
     if delimiter == "\t":
-        # A program that quotes leaves no quote outside of a quoted cell.
-        rest, num_quoted = _QUOTED_TSV_CELL.subn("", text)
+        rest, num_quoted = _PLAIN_TSV_CELL.subn("", text)
         if sum('"' in cell for cell in re.split("[\t\r\n]", rest)) >= num_quoted:
             dialects.insert(0, _UNQUOTED)
-    return min(dialects, key=count_bad) if len(dialects) > 1 else _DOUBLED
+    if len(dialects) == 1:
+        return _DOUBLED
+
+    # A program that quotes leaves no quote outside of a quoted cell.
+    has_stray_quote = delimiter == "\t" and '"' in _QUOTED_TSV_CELL.sub("", text)
+    if has_stray_quote or count_bad(_DOUBLED):
+        return min(dialects, key=count_bad)
+    # Doubled quotes and indented lines show that the line breaks are inside of cells.
+    has_evidence = '""' in text or "\n\t" in text or _PLAIN_TSV_CELL.search(text)
+    is_ambiguous = delimiter == "\t" and not has_evidence and not count_bad(_UNQUOTED)
+    return _AMBIGUOUS if is_ambiguous else _DOUBLED
 
 
 def _parse(
@@ -177,6 +207,10 @@ class _Parser:
         return self
 
     def __next__(self) -> str:
+        if self._repeated and self._row_lines:
+            # An earlier row was also inside of quotes at this line, and has failed. This row would
+            # take the same course, and parsing each such row to its end needs quadratic time.
+            raise csv.Error
         line = self._repeated.popleft() if self._repeated else next(self._lines)
         self._row_lines.append(line)
         self._row_chars += len(line)
@@ -195,7 +229,10 @@ class _Parser:
             try:
                 cells = next(self._reader)
                 number = self._last.line + len(self._row_lines)
-                self._last = TextRow(number, self._last.end + self._row_chars, cells)
+                if self._dialect is _AMBIGUOUS and len(self._row_lines) > 1:
+                    self._last = self._skip_ambiguous_row(number)
+                else:
+                    self._last = TextRow(number, self._last.end + self._row_chars, cells)
             except StopIteration:
                 break
             except csv.Error:
@@ -204,6 +241,13 @@ class _Parser:
                 self._last = self._skip_long_row()
             rows.append(self._last)
         return rows
+
+    def _skip_ambiguous_row(self, number: int) -> TextRow:
+        problem = (
+            f"lines {self._last.line + 1} to {number} are one row if the table has quoted cells, "
+            "and otherwise several: add `quotes: double` or `quotes: none`"
+        )
+        return TextRow(number, self._last.end + self._row_chars, [], problem)
 
     def _skip_first_line(self) -> TextRow:
         first, *others = self._row_lines

@@ -1,6 +1,5 @@
 """The image modality: files in folders and tars, or bytes, base64, paths and URLs in tables."""
 
-import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -21,7 +20,6 @@ from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import file_name
 from nextscale.pipelines.sources.formats.file_types import IMAGES
 from nextscale.pipelines.sources.formats.metadata import (
-    SEVERAL,
     caption_column,
     sanitize_text,
     split_caption,
@@ -90,16 +88,6 @@ class Images(Modality):
         """Return a warning on how `caption_lines: auto` has read multi-line captions, or ""."""
         if source.caption_lines != "auto" or source.kind not in _WITH_SIDECARS:
             return ""
-
-        for sample in samples:
-            captions = json.loads(sample.get("metadata") or "{}").get(SEVERAL)
-            if isinstance(captions, list) and len(captions) > 1 and isinstance(captions[0], str):
-                return (
-                    f"images such as {sample['key']} have several captions, which their repeats "
-                    "use in turn: if the lines of a text file are one caption, set "
-                    "`caption_lines: together`"
-                )
-
         for sample in samples:
             if "\n" in (sample.get("caption") or ""):
                 return (

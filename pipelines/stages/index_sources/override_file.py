@@ -1,19 +1,18 @@
 """Read a recipe's file of overrides, whose lines are `KEY,keep`, `KEY,drop` or `KEY,keep,TEXT`."""
 
-import io
 import re
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.text import decode_file
-from nextscale.pipelines.sources.formats.text_tables import DELIMITERS, read_rows
+from nextscale.pipelines.sources.formats.small_tables import SmallTable, find_table, split_rows
+from nextscale.pipelines.sources.formats.text_tables import DELIMITERS, TextRow
 from nextscale.pipelines.stages.settings import IndexSettings
 
-HEADER = ["sample", "decision", "caption"]
-# The rows differ in their number of cells, so the decision shows what separates them.
-_DELIMITER = re.compile(rf'(?i)([{DELIMITERS}]) *"?(?:keep|drop|decision)\b')
+_SAMPLE_COLUMNS = ("sample", "sample_id", "key")
+# Rows without a header differ in their number of cells, so the decision shows what separates them.
+_DELIMITER = re.compile(rf'(?i)([{DELIMITERS}]) *"?(?:keep|drop)\b')
 
 
 class Override(NamedTuple):
@@ -46,20 +45,29 @@ def read_overrides(recipe: IndexSettings) -> list[Line]:
     except OSError as error:
         raise ConfigError(f"overrides: cannot read {path} ({error}): check the path") from None
 
-    delimiter = _DELIMITER.search(text)
-    has_header = delimiter is not None and delimiter[0].lower().endswith("decision")
-    lines = []
-    for row in read_rows(
-        io.StringIO(text, newline=""), delimiter[1] if delimiter else ",", has_header=has_header
-    ):
-        if row.problem:
-            raise ConfigError(f"{path}: {row.problem}")
-        cells = [unescape_cell(cell.strip()) for cell in row.cells]
-        while cells and not cells[-1]:  # Spreadsheets save all columns that were ever used.
-            cells.pop()
-        if cells and [cell.lower() for cell in cells] not in (HEADER, HEADER[:2]):
-            lines.append(_parse_line(recipe, row.line, cells))
-    return lines
+    table = find_table(text, path, ["decision"])
+    if table is None:
+        delimiter = _DELIMITER.search(text)
+        rows = split_rows(text, path, delimiter[1] if delimiter else ",")
+    else:
+        rows = _select_columns(table, path)
+    return [_parse_line(recipe, row.line, [cell.strip() for cell in row.cells]) for row in rows]
+
+
+def _select_columns(table: SmallTable, path: str) -> list[TextRow]:
+    """Return the rows with only their sample, decision and any caption. Raises ConfigError."""
+    found = (table.find(*_SAMPLE_COLUMNS), table.find("decision"), table.find("caption"))
+    if found[0] is None:
+        raise ConfigError(
+            f"{path} has the columns {', '.join(table.header):.200}: name the one with the keys "
+            "`sample`"
+        )
+    columns = [column for column in found if column is not None]
+    return [
+        row._replace(cells=[row.cells[column] for column in columns])
+        for row in table.rows
+        if row.cells != table.header  # Files that were concatenated repeat their header.
+    ]
 
 
 def _parse_line(recipe: IndexSettings, number: int, cells: list[str]) -> Line:
@@ -68,8 +76,8 @@ def _parse_line(recipe: IndexSettings, number: int, cells: list[str]) -> Line:
     if len(cells) not in (2, 3) or cells[1].lower() not in ("keep", "drop"):
         raise ConfigError(
             f"{place}: {','.join(cells)!r} is invalid: write `KEY,keep`, `KEY,drop` or "
-            "`KEY,keep,CAPTION`, with double quotes around a text that contains commas. A header "
-            f"must be `{','.join(HEADER)}`"
+            "`KEY,keep,CAPTION`, with double quotes around a text that contains commas. Other "
+            "columns need a header, such as `sample,decision,caption,remarks`"
         )
     caption = cells[2] if len(cells) == 3 else ""
     if _DELIMITER.search(caption.partition("\n")[2]):

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import ERROR_TYPE, OTHER_SPLIT, digest
+from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.text import list_spellings
@@ -29,8 +29,9 @@ from nextscale.pipelines.sources.part_facts import (
     list_versions,
     load_facts,
 )
-from nextscale.pipelines.sources.records import File, failure
-from nextscale.pipelines.sources.selection import split_of_list
+from nextscale.pipelines.sources.records import File
+from nextscale.pipelines.sources.samples import OTHER_SPLIT_ERROR
+from nextscale.pipelines.sources.selection import ask_for_split, split_of_list
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.sources.split_lists import find_listed
 
@@ -124,6 +125,7 @@ def read_state(
 ) -> SourceState:
     """Return the state of a source, given the files that may list its splits. This lists files."""
     facts = load_facts(storage, source, samples, may_write=not is_dry)
+    _require_clear_split(source, facts)
     has_other_list = any(split_of_list(file.uri) == "other" for file in lists)
     if not (facts and has_other_list and source.skips_other_splits):
         lists = ()
@@ -133,13 +135,20 @@ def read_state(
     return SourceState(storage, source, samples, facts, lists, versions)
 
 
+def _require_clear_split(source: Source, facts: Sequence[PartFacts]) -> None:
+    """Raise ConfigError if only a folder in the rows' paths suggests a split."""
+    path = next((item.named_like_split for item in facts if item.named_like_split), "")
+    is_used = source.skips_other_splits and any(item.has_training_rows for item in facts)
+    if path and is_used and source.split == "auto" and not any(item.has_train for item in facts):
+        raise ask_for_split(source, f"a folder `{path}`")
+
+
 def leave_out_other_splits(rows: pa.Table, state: PartState) -> pa.Table:
     """Give the rows of a validation or test split an error, so that no later table reads them."""
     is_left_out = np.zeros(len(rows), bool)
     is_left_out[list(state.listed)] = True
     if state.skips_other_split:
         is_left_out[find_other_split(rows)] = True
-    message = "it belongs to a validation or test split: set `split: all` to read it"
-    error = pa.scalar(failure("index", OTHER_SPLIT, message), ERROR_TYPE)
+    error = pa.scalar(OTHER_SPLIT_ERROR, ERROR_TYPE)
     is_left_out &= rows["error"].is_null().to_numpy()
     return set_column(rows, "error", pc.if_else(is_left_out, error, rows["error"]))

@@ -2,6 +2,7 @@
 
 import posixpath
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 
 from nextscale.infra.errors import ConfigError
@@ -34,6 +35,7 @@ from nextscale.tools.init.layouts.names import (
     is_documentation,
     split_rank,
 )
+from nextscale.tools.init.layouts.open_choices import settle_choices
 from nextscale.tools.init.layouts.proof import gives_texts
 from nextscale.tools.init.layouts.survey import (
     MAX_SHARDS,
@@ -55,6 +57,15 @@ def detect_layout(survey: Survey) -> Layout:
     Raises:
         ConfigError: If the path does not contain suitable files.
     """
+    layout = _guess_layout(survey)
+    with suppress(ConfigError):  # The check of the whole recipe reports it.
+        layout = layout if layout.open_line else settle_choices(layout, survey.path)
+    if survey.unreadable and not gives_texts(layout, survey.path):
+        raise ConfigError(f"{survey.path}: {survey.unreadable[0]}")
+    return replace(layout, notes=[*layout.notes, *survey.unreadable])
+
+
+def _guess_layout(survey: Survey) -> Layout:
     guesses = list(filter(None, (guess_table(survey, table) for table in survey.tables)))
     guesses.sort(key=_preference, reverse=True)
     if guesses and _outranks_files(survey, guesses[0]):
@@ -160,7 +171,7 @@ def _select_tables(survey: Survey, guesses: list[Guess]) -> Layout:
     """Return the first guess, extended to all tables that can be read with its settings."""
     best = guesses[0]
     settings = best.layout.settings
-    if knows_folders(survey, settings.get("format")):
+    if best.layout.open_line or knows_folders(survey, settings.get("format")):
         return best.layout
 
     fitting = [guess.table for guess in guesses if _is_alike(guess, best)]

@@ -68,6 +68,8 @@ def guess_folder(survey: Survey) -> Layout:
         folders = {posixpath.dirname(uri) for uri in survey.media}
         names |= folders if len(folders) == len(survey.media) > 1 else set()
         settings |= _find_caption_files(survey, names)
+    for table in survey.tables:
+        settings |= table.options if table.is_folder_metadata else {}
     settings |= _find_annotations(survey, survey.media)
     for joined in settings.get("annotations", ()):
         notes.append(f"{joined['path']} adds metadata, and captions for files that have none")

@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import pairwise
 from statistics import fmean
 from typing import NamedTuple
 
@@ -123,8 +124,38 @@ def file_fields(survey: Survey, table: TableHead) -> list[str]:
         is_derived = has_word(field, DERIVED_WORDS)
         return -is_derived, edit_role(field), has_word(field, MEDIA_WORDS), min(depth, 1)
 
-    strongest = [field for field in evidence if evidence[field] == max(evidence.values())]
+    best = max(evidence.values(), default=0)
+    strongest = [field for field in evidence if evidence[field] == best]
+    # Among numbered files, every counter seems to name them.
+    strongest = [field for field in strongest if not _is_counter(table, field)] or strongest
     return sorted(strongest, key=preference, reverse=True)
+
+
+def _is_counter(table: TableHead, field: str) -> bool:
+    """Return whether a field only numbers the rows, as the index of pandas does."""
+    values = _strings(table, field)
+    if not values or not all(map(str.isdecimal, values)) or has_word(field, MEDIA_WORDS):
+        return False
+    is_member_name = field == "key" and "records" in table.options  # It may have been shuffled.
+    return is_member_name or all(int(b) == int(a) + 1 for a, b in pairwise(values))
+
+
+def _find_rival(survey: Survey, table: TableHead, files: Sequence[str]) -> str | None:
+    """Return a field whose ids would give the rows other files than those of the first field."""
+
+    def list_files(field: str) -> list[list[str]]:
+        return [survey.find_media(name) for name in _strings(table, field)]
+
+    first, *others = files
+    found = list_files(first)
+    if any(split_name(name)[1] in survey.suffixes for name in _strings(table, first)):
+        return None
+    for other in others:
+        is_weaker = has_word(first, MEDIA_WORDS) and not has_word(other, MEDIA_WORDS)
+        rival = list_files(other)
+        if not is_weaker and rival != found and sum(map(bool, rival)) >= sum(map(bool, found)):
+            return other
+    return None
 
 
 def _is_row_id(table: TableHead, field: str) -> bool:
@@ -177,6 +208,8 @@ def _guess_captioned(survey: Survey, table: TableHead) -> Guess | None:
     if not files or _has_several_files(table, files[0]):
         return None
     field = files[0]
+    if rival := _find_rival(survey, table, files):
+        return _ask_for_field(survey, table, field, rival)
     located = _locate(survey, table, _strings(table, field))
     caption = text_field(survey, table)
     is_chat = chat_columns(survey.source, table.names) or "texts" in table.names
@@ -200,7 +233,7 @@ def _guess_captioned(survey: Survey, table: TableHead) -> Guess | None:
 
     if survey.has_own_media and located.num_found and not (spans or table.embedded):
         if (table.is_folder_metadata and not (located.settings or joined)) or table.is_own_listing:
-            settings = {"kind": "folder"} | texts
+            settings = {"kind": "folder"} | table.options | texts
         elif not joined:
             by_file = join_by_file(survey, table, survey.media)
             # As the source, a table with a row for each caption would repeat its images.
@@ -211,6 +244,17 @@ def _guess_captioned(survey: Survey, table: TableHead) -> Guess | None:
                 settings = {"kind": "folder", "annotations": [by_file | {"subset": True}]}
     layout = Layout(survey.modality.name, settings)
     return Guess(table, layout, located.num_found, has_texts, frozenset(_strings(table, field)))
+
+
+def _ask_for_field(survey: Survey, table: TableHead, field: str, rival: str) -> Guess:
+    """Return a guess with an open line, because two fields pair the rows with different files."""
+    located = _locate(survey, table, _strings(table, field))
+    caption = text_field(survey, table)
+    settings = _container(table) | _caption_settings(survey, table, caption) | located.settings
+    note = f"in {table.uri}, both `{field}` and `{rival}` are names of files, but of different ones"
+    line = f"{survey.modality.file_option}: {field}  # Or {rival}."
+    layout = Layout(survey.modality.name, settings, [note], line)
+    return Guess(table, layout, located.num_found, caption is not None)
 
 
 def _has_several_files(table: TableHead, field: str) -> bool:

@@ -27,6 +27,8 @@ NOT_TEXT_WORDS = frozenset(
 )
 MEDIA_WORDS = ("image", "img", "jpg", "photo", "frame", "video", "clip")
 FILE_WORDS = (*MEDIA_WORDS, "file", "filename", "path", "name", "id", "videoid", "key", "url")
+# These are the usual words in the header of a table.
+COLUMN_WORDS = (*FILE_WORDS, *TEXT_WORDS, "instruction", "question", "answer", "response")
 
 
 def words(name: str) -> list[str]:

@@ -13,8 +13,9 @@ from functools import cached_property
 from typing import Any
 
 from nextscale.infra.config import build
+from nextscale.infra.text import read_lines
 from nextscale.pipelines.sources.file_paths import clean_name
-from nextscale.pipelines.sources.formats.csv import read_cells
+from nextscale.pipelines.sources.formats.csv import is_web_address, read_cells
 from nextscale.pipelines.sources.formats.file_types import (
     IMAGES,
     VIDEOS,
@@ -24,21 +25,27 @@ from nextscale.pipelines.sources.formats.file_types import (
 )
 from nextscale.pipelines.sources.formats.folder import METADATA_TABLES, group_sidecars
 from nextscale.pipelines.sources.formats.json_records import ARRAY, WHOLE_OBJECT, list_collections
+from nextscale.pipelines.sources.formats.jsonl import ORIENT_ADVICE
 from nextscale.pipelines.sources.formats.metadata import SIDECARS
 from nextscale.pipelines.sources.formats.tables import read_table, table_reader
 from nextscale.pipelines.sources.formats.tar_records import ImageLocation
+from nextscale.pipelines.sources.formats.text_tables import MAX_TITLE_LINES, guess_header_line
+from nextscale.pipelines.sources.listing import refuse_lfs_pointers
 from nextscale.pipelines.sources.records import File, Record
 from nextscale.pipelines.sources.selection import select_files
 from nextscale.pipelines.sources.source import Modality, Source
 from nextscale.pipelines.sources.table_options import TableOptions
 from nextscale.tools.init.layouts.names import (
+    COLUMN_WORDS,
     FILE_WORDS,
     base_name,
+    has_only_words,
     has_word,
     is_documentation,
     is_sentence,
     split_rank,
 )
+from nextscale.tools.init.layouts.saved_frames import find_orient
 
 MAX_ROWS = 500  # This many rows of each table are examined.
 MAX_SEARCHED_ROWS = 20_000_000  # This takes a few minutes, and covers WebVid and OpenVid.
@@ -61,10 +68,13 @@ class Layout:
     settings: Settings  # The source's `kind`, and all settings that differ from their defaults.
     notes: list[str] = field(default_factory=list)
     open_line: str = ""  # A line of the recipe that the user must complete.
+    # Settings with which the samples can be examined although the line is open.
+    assumed: Settings = field(default_factory=dict)
 
     def source(self, path: str) -> Source:
         """Return the source that reads ``path`` in this way. Raises ConfigError."""
-        return build(Source, {"name": "mine", "path": path, "media": self.media} | self.settings)
+        settings = {"name": "mine", "path": path, "media": self.media} | self.settings
+        return build(Source, settings | self.assumed)
 
 
 @dataclass(frozen=True)
@@ -144,6 +154,10 @@ class Survey:
         self.suffixes = VIDEOS if modality.is_streamed else IMAGES
         self.source = Source(name="mine", kind="folder", path=path, split="all")
         self.files = select_files(self.source).files
+        tables = (file for file in self.files if table_kind(file.uri) or file.uri.endswith(".zip"))
+        refuse_lfs_pointers(self.source, tables)
+        # Reading `tables` adds a note for each file that has rows, but cannot be read.
+        self.unreadable: list[str] = []
 
         # If the path only selects tables, their media may be anywhere in their folder.
         nearby = self.files
@@ -280,21 +294,35 @@ class Survey:
             return self._read_json(file)
         if table_kind(file.uri) == "list":
             return [self._read_list(file)]
-        if table_kind(file.uri) == "csv":
-            with self.source.storage.open(file.uri) as stream:
-                head = io.BytesIO(stream.read(_HEAD_BYTES))
-            header = next(read_cells(head, file.uri, TableOptions())).cells
-            names = [cell for cell in header if re.search(_EXTENSION, cell, re.IGNORECASE)]
-            if any(map(self.is_file_name, names)):
-                return [self._read(file, column_names=self._name_columns(header))]
-            if names:  # The delimiter is unusual.
-                return [self._read_list(file)]
-        return [self._read(file)]
+        return [self._read_csv(file) if table_kind(file.uri) == "csv" else self._read(file)]
+
+    def _read_csv(self, file: File) -> TableHead:
+        """Read a CSV or TSV file, which may have a title above its header, or no header."""
+        with self.source.storage.open(file.uri) as stream:
+            head = stream.read(_HEAD_BYTES)
+        header = next(read_cells(io.BytesIO(head), file.uri, TableOptions())).cells
+        names = [cell for cell in header if re.search(_EXTENSION, cell, re.IGNORECASE)]
+        if any(map(self.is_file_name, names)) or any(map(is_web_address, header)):
+            return self._read(file, column_names=self._name_columns(header))
+        if names:  # The delimiter is unusual.
+            return self._read_list(file)
+
+        table = self._read(file)
+        lines = list(itertools.islice(read_lines(io.BytesIO(head)), MAX_TITLE_LINES))
+        header_line = guess_header_line(lines)
+        if header_line == 1:
+            return table
+        # The texts of a single column may look like a header with its rows.
+        titled = self._read(file, header_line=header_line)
+        has_known_name = any(has_only_words(name, COLUMN_WORDS) for name in titled.names)
+        return titled if has_known_name or (len(header) > 1 and not table.records) else table
 
     def _read_json(self, file: File) -> list[TableHead]:
         """Read a JSON array, JSON Lines, or each collection in an object."""
         with self.source.storage.open(file.uri) as stream:
             head = stream.read(_HEAD_BYTES)
+            if re.match(rb"\s*\[\s*\[", head):
+                return self._note_orient(file, "values")
             if ARRAY.match(head) or re.search(rb"\}\r?\n\{", head):
                 return [self._read(file)]
             members = [name for name, _ in itertools.islice(list_collections(stream), MAX_MEMBERS)]
@@ -303,8 +331,20 @@ class Survey:
         if any(self.is_file_name(str(key)) for key in whole.fields.get("key", ())):
             return [whole]
         tables = [self._read(file, records=name) for name in members]
+        rows = {table.options["records"]: table.records for table in tables}
+        if orient := find_orient(rows, self.is_file_name):
+            return self._note_orient(file, orient)
+        if members == ["schema", "data"]:  # pandas writes this with `orient="table"`.
+            return tables[1:]
         has_uniform_rows = len({tuple(record.values) for record in whole.records}) == 1
         return [whole, *tables] if has_uniform_rows and "value" not in whole.names else tables
+
+    def _note_orient(self, file: File, orient: str) -> list[TableHead]:
+        self.unreadable.append(
+            f'{file.uri} cannot be read, because it has the layout of `orient="{orient}"`: '
+            f"{ORIENT_ADVICE}"
+        )
+        return []
 
     def _read_list(self, file: File) -> TableHead:
         """Read a text file whose lines have file names, captions or both."""
@@ -332,11 +372,16 @@ class Survey:
         """Name the columns of a table without a header after the content of its first row."""
         names = [f"column_{number + 1}" for number in range(len(cells))]
         files = [number for number, cell in enumerate(cells) if self.is_file_name(cell)]
+        urls = [number for number, cell in enumerate(cells) if is_web_address(cell)]
         texts = [number for number, cell in enumerate(cells) if is_sentence(cell)]
+        if urls and not texts:  # The first caption of a crawl may be a single word.
+            texts = [n for n, cell in enumerate(cells) if n not in urls and not cell.isdecimal()]
         if texts:
             names[max(texts, key=lambda number: len(cells[number]))] = "caption"
         if files and not self.has_edits:
             names[files[0]] = getattr(Source, self.modality.file_option)
+        elif urls and not self.has_edits:
+            names[urls[0]] = getattr(Source, self.modality.file_option)
         return names
 
 
