@@ -33,7 +33,11 @@ from nextscale.pipelines.sources.formats.metadata import parse_json, sanitize_te
 from nextscale.pipelines.sources.formats.parquet import BASE64, image_of
 from nextscale.pipelines.sources.formats.tables import find_file
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED
-from nextscale.pipelines.sources.formats.text_tables import TextRow
+from nextscale.pipelines.sources.formats.text_tables import (
+    MAX_TITLE_LINES,
+    TextRow,
+    guess_header_line,
+)
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 from nextscale.pipelines.sources.media_files import outside_error
 from nextscale.pipelines.sources.modalities.images import Images
@@ -252,7 +256,12 @@ def _parse_rows(stream: BinaryIO, uri: str) -> Iterator[Any]:
 
 def _parse_csv_rows(stream: BinaryIO, uri: str) -> Iterator[dict[str, str] | list[str]]:
     """Yield CSV rows as dicts, or as lists if the file has no header, as in MMLU."""
-    rows: Iterator[list[str]] = map(_require_cells, csv.read_cells(stream, uri, TableOptions()))
+    # References have no settings. A wrong guess only skips a few lines, while a title that is taken
+    # for the header would hide whole columns.
+    head = list(itertools.islice(read_lines(stream), MAX_TITLE_LINES))
+    options = TableOptions(header_line=guess_header_line(head))
+    stream.seek(0)
+    rows: Iterator[list[str]] = map(_require_cells, csv.read_cells(stream, uri, options))
     first_row = next(rows, [])
     is_unique = len(set(first_row)) == len(first_row)
     has_header = is_unique and all(len(cell.split()) <= _MAX_HEADER_WORDS for cell in first_row)

@@ -214,7 +214,8 @@ def _columns_to_index(source: Source, columns: Columns, schema: pa.Schema) -> li
     refers_to_files = columns.has_uris or source.modality.is_streamed
     names = columns.metadata + (columns.media if refers_to_files else [])
     # Other names are expressions, which are evaluated later.
-    return [name for name in names if {name, name.removesuffix(".path")} & set(schema.names)]
+    known = set(schema.names)
+    return [name for name in names if name in known or name.removesuffix(".path") in known]
 
 
 def _rows_of_piece(entry: SourceEntry, num_rows: int) -> tuple[int, int]:

@@ -89,14 +89,30 @@ def test_images_of_a_pattern_keep_their_captions(tmp_path, jpegs, workspace, ind
         ("jsonl", ["test.jsonl"], []),
     ],
 )
-def test_only_the_training_split_is_read_and_skipping_is_logged(
-    tmp_path, caplog, kind, read, skipped
+def test_only_the_training_split_is_read_and_the_other_files_are_listed(
+    tmp_path, kind, read, skipped
 ):
     for name in read + skipped:
         Storage(str(tmp_path)).write(name, LINE)
     assert uris(tmp_path, kind) == sorted(read)
-    assert ("set `split: all`" in caplog.text) == bool(skipped)
+    others = list_source(Source(name="s", kind=kind, path=tmp_path)).other_splits
+    assert [entry.uri for entry in others] == sorted(skipped)
     assert uris(tmp_path, kind, split="all") == sorted(read + skipped)
+
+
+@pytest.mark.parametrize(
+    ("kind", "names"),
+    [
+        ("folder", ["Anna/train.jpg", "Val/1.jpg"]),
+        ("jsonl", ["news.jsonl", "unit_test_code.jsonl"]),
+    ],
+)
+def test_a_name_makes_no_split_without_a_training_split(put, kind, names):
+    root = put(dict.fromkeys(names, LINE))
+    with pytest.raises(ConfigError, match=f"{names[1]} is named like .* `split: all`"):
+        uris(root, kind)
+    assert uris(root, kind, split="all") == names
+    assert uris(root, kind, split="train") == names[:1]
 
 
 def test_a_test_split_is_read_if_the_path_names_it(tmp_path):

@@ -12,7 +12,14 @@ import pytest
 from nextscale.infra.schema import hash_file
 from nextscale.pipelines.sources import part_facts
 from tests.answers import draw_png, write_tar
-from tests.pipelines.projects import command, save_image, save_recipe, save_rows, select
+from tests.pipelines.projects import (
+    command,
+    conversation,
+    save_image,
+    save_recipe,
+    save_rows,
+    select,
+)
 from tests.upgrades.write_workspace import write_clip
 
 KEPT = "SELECT key FROM results WHERE status = 'kept'"
@@ -63,8 +70,54 @@ def test_a_joined_table_and_a_folder_define_splits_without_a_folder_for_training
     for number, name in enumerate(["a.png", "b.png", "test/c.png"]):
         save_image(f"pool/{name}", number, caption="Colours")
     save_rows("splits.jsonl", [{"file_name": "b.png", "split": "validation"}])
-    command("curate", save_recipe("pool", source={"annotations": [{"path": "../splits.jsonl"}]}))
+    source = {"annotations": [{"path": "../splits.jsonl"}], "split": "train"}
+    command("curate", save_recipe("pool", source=source))
     assert select(KEPT) == ["a.png"]
+    assert select("SELECT key FROM results WHERE reason = 'other_split'") == ["b.png", "test/c.png"]
+
+
+def test_a_table_of_another_split_has_one_result_until_it_is_read():
+    for name in ("train", "unit_test_code"):
+        save_rows(f"pool/{name}.jsonl", [{"text": f"Text {n} of {name}."} for n in range(3)])
+    recipe = save_recipe("pool", "jsonl", media="text")
+    assert "other_split" in command("curate", recipe)
+    assert select("SELECT key, reason FROM results WHERE status <> 'kept'") == [
+        ("unit_test_code.jsonl", "other_split")
+    ]
+    command("forget", recipe, "--where", f"key = '{select(KEPT)[0]}'", "--yes")
+    command("curate", recipe, "sources.pool.split=all")
+    assert len(select(KEPT)) == 5
+    assert select("SELECT key FROM results WHERE reason = 'other_split'") == []
+
+
+def test_a_folder_in_the_paths_of_a_table_is_no_split_without_a_training_split():
+    names = ["Anna/0.png", "Val/1.png"]
+    for number, name in enumerate(names):
+        save_image(f"pool/{name}", number)
+    save_rows("pool/rows.jsonl", [{"image": name, "caption": "Colours"} for name in names])
+    recipe = save_recipe("pool", "jsonl", media="image")
+    assert "`Val` is named like" in command("curate", recipe, status=2)
+    command("curate", recipe, "sources.pool.split=all")
+    assert select(KEPT) == names
+
+
+@pytest.mark.parametrize("num_early", [0, 1])
+def test_an_image_that_arrives_after_its_conversation_is_read(num_early):
+    rows = [conversation([f"images/{number}.png"], f"Pattern {number}.") for number in range(2)]
+    save_rows("pool/rows.jsonl", rows)
+    for number in range(num_early):
+        save_image(f"pool/images/{number}.png", number)
+    rules = [{"name": "images", "keep": "num_images_kept = num_images"}]
+    recipe = save_recipe("pool", "jsonl", media="conversation", decide={"rules": rules})
+    command("curate", recipe)
+    assert len(select(KEPT)) == num_early
+
+    for number in range(num_early, 2):
+        save_image(f"pool/images/{number}.png", number)
+    assert "stale" in command("status", recipe)
+    command("curate", recipe)
+    assert len(select(KEPT)) == 2
+    assert "stale" not in command("status", recipe)
 
 
 @pytest.mark.parametrize(

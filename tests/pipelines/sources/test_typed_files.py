@@ -16,7 +16,7 @@ from nextscale.pipelines.sources.formats import parquet_rows
 from nextscale.pipelines.sources.limits import MAX_FIELD_BYTES
 from nextscale.pipelines.texts import modality as texts
 from nextscale.tools.commands.cli import main
-from nextscale.tools.forget.forget import _read_names
+from nextscale.tools.forget.id_files import read_ids
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,8 @@ def test_typed_names_match_stored_ones_and_spreadsheets_can_save_overrides(jpegs
         "c.jpg;Drop;;",
     ]
     Path("overrides.csv").write_text("\r\n".join(lines), "utf-16")
-    results = curate(overrides="overrides.csv", documents={"level": 64})
+    source = {"name": "s", "kind": "folder", "path": "data", "header_line": 2}
+    results = curate(sources=[source], overrides="overrides.csv", documents={"level": 64})
     assert results[decompose("café.jpg")][1] == "A table"
     assert results[decompose("über.jpg")][1] == "Two, not one"
     assert results["c.jpg"] == ("override", "A cat")
@@ -134,6 +135,10 @@ def test_an_opt_out_never_passes_as_an_absent_field(jpegs, files, rule):
     [
         ("t.csv", b"", "it is empty"),
         ("t.csv", b"Photos, March\nimage,caption\na.jpg,A cat", "lines above the header"),
+        ("t.csv", b"Photos\n\nimage,caption\na.jpg,A cat", "add `header_line: 3`"),
+        ("t.tsv", b"A cat\thttp://127.0.0.1/a.jpg", "`column_names: [caption, url]`"),
+        ("o.csv", b"file,decision\na.jpg,drop", "name the one with the keys `sample`"),
+        ("o.csv", b"sample,decision\na.jpg,keep,A cat, asleep", "line 2 has 4 cells"),
         ("t.tsv", b"image;caption\na.jpg;A cat", "set `delimiter`"),
         ("t.csv", "image,caption\na.jpg,A cat".encode("utf-16-le"), "without a byte order mark"),
         ("o.csv", b'a.jpg,keep,"A cat\nb.jpg,drop\nc.jpg,keep,Of 12"', "close its quote"),
@@ -191,8 +196,14 @@ def test_a_missing_file_does_not_become_the_prompt(name):
 
 @pytest.mark.parametrize(
     ("name", "content"),
-    [("ids.txt", "a,b.jpg\r\n\r\nc.jpg"), ("ids.csv", 'key\n"a,b.jpg"\nc.jpg,\n')],
+    [
+        ("ids.txt", "a,b.jpg\r\n\r\nc.jpg"),
+        ("ids.csv", 'key\n"a,b.jpg"\nc.jpg,\n'),
+        ("ids.csv", '"a,b.jpg"\nc.jpg\n'),
+        ("ids.csv", ',reason,Key\n0,"asked,\ntwice","a,b.jpg"\n1,,c.jpg\n'),
+        ("ids.tsv", "Requests\nkey\tsample_id\nother.jpg\ta,b.jpg\nc.jpg\t\n"),
+    ],
 )
 def test_a_list_of_ids_is_a_text_or_a_table(name, content):
     Path(name).write_text(content, "utf-16", newline="")
-    assert _read_names(name) == ["a,b.jpg", "c.jpg"]
+    assert read_ids(name) == ["a,b.jpg", "c.jpg"]

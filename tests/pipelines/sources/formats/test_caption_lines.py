@@ -4,7 +4,7 @@ import textwrap
 
 import pytest
 
-from nextscale.pipelines.sources.formats.caption_lines import join_tags, split_lines
+from nextscale.pipelines.sources.formats.caption_lines import join_tags, may_be_several, split_lines
 
 LONG = (
     "A white rocket stands upright on its launch pad at Cape Canaveral, while steam rises from "
@@ -18,14 +18,14 @@ LONG = (
         "cat, tabby, green eyes\nA tabby cat.\nA cat looks past the camera.",
         "A tabby cat.\r\ncat, tabby, green eyes\r\n",
         "a photo of ohwx cat\nohwx cat on a sofa",
+        "A cat sleeps on a sofa.\nIts eyes are closed.",
         "A tabby cat\nThe cat of my neighbour",
         "一只橘猫在沙发上睡觉。\n沙发上的猫",
     ],
 )
-def test_self_contained_lines_become_separate_captions(text):
-    """`split_lines` returns an empty tuple if the text stays a single caption."""
-    assert split_lines(text, "auto") == tuple(text.strip().splitlines())
-    assert split_lines(text, "together") == ()
+def test_self_contained_lines_may_be_separate_captions(text):
+    assert may_be_several(text)
+    assert split_lines(text) == tuple(text.strip().splitlines())
     assert join_tags(text) is None
 
 
@@ -35,7 +35,6 @@ def test_self_contained_lines_become_separate_captions(text):
         *(textwrap.fill(LONG, width) for width in range(30, 121, 6)),
         textwrap.fill(LONG.lower(), 72),
         "A cat sleeps on a sofa.\n\nThe room is dark.",
-        "A cat sleeps on a sofa.\nIts eyes are closed.",
         "The image shows:\nA cat\nA sofa",
         "A living room.\n- a cat\n- a sofa",
         "Subject: a cat\nStyle: oil on canvas",
@@ -45,9 +44,8 @@ def test_self_contained_lines_become_separate_captions(text):
     ],
 )
 def test_fragments_stay_together_unless_the_source_separates_them(text):
-    """`split_lines` returns an empty tuple if the text stays a single caption."""
-    assert split_lines(text, "auto") == ()
-    assert split_lines(text, "separate") == tuple(filter(None, text.splitlines()))
+    assert not may_be_several(text)
+    assert split_lines(text) == tuple(filter(None, text.splitlines()))
 
 
 @pytest.mark.parametrize(

@@ -73,12 +73,59 @@ def test_rows_that_are_joined_by_tabs_are_read_back(rows):
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("delimiter", ",;\t")
 @pytest.mark.parametrize(
-    "start",
-    ["", "\n\n", "sep={0}\n", "My photos\n\n", "Photos 2024{0}{0}\n{0}{0}\n", "# by me, today\n"],
+    ("start", "header_line"),
+    [
+        ("", 1),
+        ("\n\n", 1),
+        ("sep={0}\n", 1),
+        ("My photos\n\n", 3),
+        ("Photos 2024{0}{0}\n{0}{0}\n", 3),
+        ("# by me, today\n", 2),
+    ],
 )
-def test_a_title_empty_rows_and_line_ends_change_nothing(start, delimiter, end):
+def test_a_title_empty_rows_and_line_ends_change_nothing(start, header_line, delimiter, end):
     table = write([HEADER, ROWS[0], ["", "", ""], [], ROWS[1]], delimiter, lineterminator="\n")
-    assert read((start.format(delimiter) + table).replace("\n", end)) == [HEADER, *ROWS]
+    content = (start.format(delimiter) + table).replace("\n", end)
+    assert text_tables.guess_header_line(content.splitlines(keepends=True)) == header_line
+    assert read(content, header_line=header_line) == [HEADER, *ROWS]
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        [["", "text"], ["0", "One, two"], ["1", "Three"]],
+        [["text", ""], ["One", "two"], ["Three", "four"]],
+        [["Review"], ["Good; bad"], ["Up; down"]],
+        [["# id", "text"], ["1", "One"], ["2", "Two"]],
+    ],
+)
+def test_the_first_line_is_the_header_whatever_it_contains(table):
+    assert read(write(table)) == table
+
+
+@pytest.mark.parametrize("cell", ["def f():\n\treturn 1", "if x:\n\t\ty\n\tz", 'a\nb\t"c"'])
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_quoted_cell_of_a_tsv_file_may_have_tabs_and_line_breaks(cell, step):
+    table = [row[::step] for row in (["id", "text"], ["1", "Plain"], ["2", cell], ["3", cell])]
+    assert read(write(table, "\t"), "t.tsv") == table
+
+
+def test_a_backslash_before_a_closing_quote_is_text_in_a_regular_table():
+    table = [["id", "text"], ["1", "First, C:\\"], ["2", "Second, \\\\server\\"]]
+    assert read(write(table)) == table
+
+
+def test_each_line_with_an_open_quote_is_parsed_at_most_twice(monkeypatch):
+    lines = []
+    read_line = text_tables._Parser.__next__
+    monkeypatch.setattr(
+        text_tables._Parser, "__next__", lambda self: lines.append(read_line(self)) or lines[-1]
+    )
+    rows = "".join(f'{number}","A text\n' for number in range(200))
+    _, *problems, last = read(f"id,text\n{rows}200,Fine\n")
+    assert [problem.split()[1] for problem in problems] == [str(line) for line in range(2, 202)]
+    assert last == ["200", "Fine"]
+    assert len(lines) <= 2 * 202
 
 
 def test_a_single_column_keeps_its_header_and_its_separators():
@@ -94,7 +141,12 @@ def test_an_open_quote_only_fails_its_own_row(later):
 
 def test_a_later_quote_does_not_close_a_stray_one_in_a_tsv_file():
     table = [["image", "caption"], ["a.jpg", '"Welcome'], ["b.jpg", "A dog"], ["c.jpg", 'Size 5"']]
-    assert read("".join("\t".join(row) + "\n" for row in table), "t.tsv") == table
+    content = "".join("\t".join(row) + "\n" for row in table)
+    _, problem = read(content, "t.tsv")
+    assert "add `quotes: double` or `quotes: none`" in problem
+    assert read(content, "t.tsv", quotes="none") == table
+    merged = ["a.jpg", "Welcome\nb.jpg\tA dog\nc.jpg\tSize 5"]
+    assert read(content, "t.tsv", quotes="double") == [table[0], merged]
 
 
 @pytest.mark.parametrize("cell", ["x" * 900, '"' + "x" * 900 + '"', '"' + "a, b\n" * 200 + '"'])
