@@ -249,8 +249,7 @@ class Source(TableOptions):
     @property
     def identity(self) -> dict[str, Any]:
         """The settings that determine the samples. If they change, the source is reindexed."""
-        names = [option.name for option in fields(TableOptions)]
-        names = [name for name in names if name not in PARSING_OPTIONS]
+        names = [item.name for item in fields(TableOptions) if item.name not in PARSING_OPTIONS]
         names += ["key_column", "caption_files", "vector_columns"]
         names += [name for name in ("reference", "licence") if getattr(self, name)]
         settings = {name: getattr(self, name) for name in names}
@@ -276,9 +275,8 @@ class Source(TableOptions):
     @property
     def storage(self) -> SourceStorage:
         """The storage for the source's root: the deepest folder that contains all of its paths."""
-        return SourceStorage(
-            self._root_and_places[0], max_expansion=self.max_expansion, encoding=self.encoding
-        )
+        root, _ = self._root_and_places
+        return SourceStorage(root, max_expansion=self.max_expansion, encoding=self.encoding)
 
     @property
     def places(self) -> tuple[Place, ...]:

@@ -179,9 +179,8 @@ def test_conceptual_captions_is_read_without_a_header(put, workspace, index, fet
     # Each line has a caption and a URI. Only the third names a local image, and the last has none.
     lines = ['a cat , "\thttps://a.org/1.jpg', '"quote\thttps://a.org/2.jpg', "b\ta.jpg", "c\t"]
     data = "\n".join(lines).encode()
-    source = Source(
-        name="s", kind="csv", media="image", path=put({"a.tsv": data, "a.jpg": jpegs[0]})
-    )
+    path = put({"a.tsv": data, "a.jpg": jpegs[0]})
+    source = Source(name="s", kind="csv", media="image", path=path, column_names=("caption", "url"))
     samples = index(workspace, source)
     assert samples["caption"].to_pylist() == ['a cat , "', '"quote', "b", "c"]
     assert samples["uri"].to_pylist()[:3] == ["https://a.org/1.jpg", "https://a.org/2.jpg", "a.jpg"]

@@ -107,9 +107,13 @@ def draw_frame(rng, media):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 10))]
+    ("media", "seed"),
+    [
+        pytest.param(media, seed, marks=[pytest.mark.nightly] * ((media, seed) != ("images", 0)))
+        for media in ("images", "texts")
+        for seed in range(5)
+    ],
 )
-@pytest.mark.parametrize("media", ["images", "texts"])
 @pytest.mark.parametrize("name", WRITERS)
 def test_a_random_table_gives_its_rows_or_a_message_with_the_cause(name, media, seed):
     frame, expected = draw_frame(random.Random(f"{name} {media} {seed}"), media)

@@ -55,7 +55,7 @@ def test_a_query_can_read_a_file_only_through_the_option_table(tmp_path, capsys)
 
     # The file of the table does not exist.
     assert main([*command, "--table", f"ratings={tmp_path}/none.csv"]) == 2
-    assert "none.csv: IO Error: No files found" in capsys.readouterr().err
+    assert "none.csv: [Errno 2] No such file" in capsys.readouterr().err
 
     # A query that names the file directly is refused, with a hint to use --table.
     assert main(["sql", f"FROM '{tmp_path}/ratings.csv'", "-w", str(tmp_path / "workspace")]) == 2

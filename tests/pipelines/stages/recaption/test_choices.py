@@ -50,10 +50,11 @@ def save(name, content):
 
 
 def write_recipe(source=(), rules=(), **sections):
+    source = {"caption_lines": "separate"} | dict(source)
     recipe = {
         "dataset": "cats",
         "workspace": "workspace",
-        "sources": [{"name": "mine", "kind": "folder", "path": "data", **dict(source)}],
+        "sources": [{"name": "mine", "kind": "folder", "path": "data", **source}],
         "scores": [{"name": "hashes", "operators": ["perceptual_hash"]}],
         "duplicates": {"perceptual": None},
         "decide": {"rules": [*rules, {"name": "copy", "keep": "NOT exact_duplicate"}]},
