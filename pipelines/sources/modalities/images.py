@@ -11,6 +11,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import Content, digest, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.dropped_orientation import (
     has_dropped_orientation,
     orientation_in_metadata,
@@ -45,6 +46,7 @@ from nextscale.pipelines.sources.source import Modality, Source
 
 # The usual names of the column with images or their URLs, in order of preference.
 IMAGE_COLUMNS = ("image", "img", "jpg", "image_path", "image_url", "url", "file_name")
+DOWNLOAD_URL = "download_url"  # This field of the metadata has the URL if the key does not.
 _WITH_SIDECARS = ("folder", "webdataset")
 
 
@@ -159,6 +161,8 @@ class Images(Modality):
         position = record.position
         row = table_sample(source, record.table, position, offset=position, length=record.length)
         cell = values.pop(columns.media[0], None) if columns.has_uris else None
+        if source.key_column and isinstance(cell, str) and is_url(cell):
+            values[DOWNLOAD_URL] = cell  # The key is not the URL, and a download replaces `uri`.
         try:
             caption, others = split_caption(columns.caption, values)
             row |= {"caption": caption, "metadata": to_json(others)}

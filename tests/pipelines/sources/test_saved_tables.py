@@ -130,6 +130,22 @@ def test_a_random_table_gives_its_rows_or_a_message_with_the_cause(name, media, 
         assert select("SELECT segments[1].text FROM documents") == expected
 
 
+def test_an_unreadable_table_without_texts_only_gets_a_note():
+    save_image("data/a.png", 0)
+    Path("data/boxes.json").write_text('[["a.png", 1, 2, 3, 4]]')
+    source, notes = init()
+    assert source["kind"] == "folder"
+    assert "boxes.json cannot be read" in notes
+
+
+def test_a_row_with_a_key_column_keeps_its_url(workspace, index):
+    url = "http://127.0.0.1/a.jpg"
+    Path("data/t.csv").write_text(f"id,url\n7,{url}\n")
+    source = Source(name="s", kind="csv", media="image", path="data", key_column="id")
+    [row] = index(workspace, source).to_pylist()
+    assert (row["key"], json.loads(row["metadata"])) == ("7", {"id": 7, "download_url": url})
+
+
 def test_init_asks_if_two_columns_give_the_rows_different_files():
     for number in range(3):
         save_image(f"data/{number}.png", number)

@@ -60,8 +60,9 @@ def detect_layout(survey: Survey) -> Layout:
     layout = _guess_layout(survey)
     with suppress(ConfigError):  # The check of the whole recipe reports it.
         layout = layout if layout.open_line else settle_choices(layout, survey.path)
-    if survey.unreadable and not gives_texts(layout, survey.path):
-        raise ConfigError(f"{survey.path}: {survey.unreadable[0]}")
+    for note, has_sentences in survey.unreadable.items():
+        if (has_sentences or not survey.has_own_media) and not gives_texts(layout, survey.path):
+            raise ConfigError(f"{survey.path}: {note}")
     return replace(layout, notes=[*layout.notes, *survey.unreadable])
 
 

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Any
 
 from nextscale.infra.config import build
-from nextscale.infra.text import read_lines
+from nextscale.infra.text import decode_or_escape, read_lines
 from nextscale.pipelines.sources.file_paths import clean_name
 from nextscale.pipelines.sources.formats.csv import is_web_address, read_cells
 from nextscale.pipelines.sources.formats.file_types import (
@@ -156,8 +156,9 @@ class Survey:
         self.files = select_files(self.source).files
         tables = (file for file in self.files if table_kind(file.uri) or file.uri.endswith(".zip"))
         refuse_lfs_pointers(self.source, tables)
-        # Reading `tables` adds a note for each file that has rows, but cannot be read.
-        self.unreadable: list[str] = []
+        # Reading `tables` adds a note for each file that has rows, but cannot be read. Its
+        # value is whether the file has sentences, unlike a table of boxes or scores.
+        self.unreadable: dict[str, bool] = {}
 
         # If the path only selects tables, their media may be anywhere in their folder.
         nearby = self.files
@@ -322,7 +323,7 @@ class Survey:
         with self.source.storage.open(file.uri) as stream:
             head = stream.read(_HEAD_BYTES)
             if re.match(rb"\s*\[\s*\[", head):
-                return self._note_orient(file, "values")
+                return self._note_orient(file, head, "values")
             if ARRAY.match(head) or re.search(rb"\}\r?\n\{", head):
                 return [self._read(file)]
             members = [name for name, _ in itertools.islice(list_collections(stream), MAX_MEMBERS)]
@@ -333,17 +334,18 @@ class Survey:
         tables = [self._read(file, records=name) for name in members]
         rows = {table.options["records"]: table.records for table in tables}
         if orient := find_orient(rows, self.is_file_name):
-            return self._note_orient(file, orient)
+            return self._note_orient(file, head, orient)
         if members == ["schema", "data"]:  # pandas writes this with `orient="table"`.
             return tables[1:]
         has_uniform_rows = len({tuple(record.values) for record in whole.records}) == 1
         return [whole, *tables] if has_uniform_rows and "value" not in whole.names else tables
 
-    def _note_orient(self, file: File, orient: str) -> list[TableHead]:
-        self.unreadable.append(
-            f'{file.uri} cannot be read, because it has the layout of `orient="{orient}"`: '
-            f"{ORIENT_ADVICE}"
-        )
+    def _note_orient(self, file: File, head: bytes, orient: str) -> list[TableHead]:
+        """Add a JSON file that starts with ``head`` to `unreadable`, and return no tables."""
+        note = f'{file.uri} cannot be read, because it has the layout of `orient="{orient}"`'
+        strings = re.findall(r'"((?:[^"\\]|\\.)*+)"?', decode_or_escape(head))
+        has_sentences = any(is_sentence(text) or "\\u" in text for text in strings)
+        self.unreadable[f"{note}: {ORIENT_ADVICE}"] = has_sentences
         return []
 
     def _read_list(self, file: File) -> TableHead:
