@@ -44,6 +44,7 @@ _SIZE_ALLOWANCE_BYTES = 64 << 10
 _LOOKBACK_BYTES = 16 << 10
 _ZIP_MEMBER = re.compile(r"(?P<archive>.+?\.zip)/(?P<member>.+)", re.IGNORECASE)
 _UTF8_FLAG = 1 << 11
+_WINDOWS = 0  # This value of `ZipInfo.create_system` also stands for MS-DOS.
 _ZIP_END = b"PK\x05\x06"  # In the last record of an archive, the number of its volume follows.
 _ZIP_END_BYTES = 22  # This is the size of that record, unless the archive has a comment.
 _DAMAGED = (OSError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError, zipfile.BadZipFile)
@@ -385,7 +386,7 @@ def _refuse_volume(file: BinaryIO) -> None:
 
 
 def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str]:
-    """Return the names in UTF-8, or else in ``encoding``, or else in ZIP's code page 437.
+    """Return the names in UTF-8 or in ``encoding``, or else in ZIP's code page 437.
 
     Info-ZIP and macOS write UTF-8 without its flag, and Windows writes its own code page.
     """
@@ -395,7 +396,10 @@ def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str
         is_known = member.flag_bits & _UTF8_FLAG or member.filename != member.orig_filename
         return member.filename if is_known else member.filename.encode("cp437").decode(codec)
 
-    for codec in ("utf-8",) if encoding == AUTO else ("utf-8", encoding):
+    codecs = ["utf-8"] if encoding == AUTO else ["utf-8", encoding]
+    if all(member.create_system == _WINDOWS for member in members):
+        codecs.reverse()  # A few short names in a code page such as GBK may also be valid UTF-8.
+    for codec in codecs:
         with suppress(UnicodeError):
             return [decode(member, codec) for member in members]
     return [member.filename for member in members]

@@ -88,7 +88,7 @@ def draw_frame(rng, media):
     """Return a table with columns and row numbers in any order, and the expected rows."""
     size = rng.randint(2, 6)
     texts = [
-        f"Row {number} shows a {' '.join(rng.choices(WORDS, k=rng.randint(0, 5)))} thing"
+        f"The table row {number} has {' '.join(rng.choices(WORDS, k=rng.randint(0, 5)))} thing"
         for number in range(size)
     ]
     columns = {rng.choice(["text", "body"] if media == "texts" else ["caption", "text"]): texts}
@@ -227,6 +227,8 @@ def test_names_without_the_flag_for_utf8_are_decoded(name, codec, settings, work
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr(stand_in, IMAGE_A)
         archive.writestr("metadata.csv", f"file_name,text\n{name},A barn".encode("utf-8-sig"))
+        for member in archive.infolist():
+            member.create_system = 3 if codec == "utf-8" else 0  # Unix or Windows.
     Path("data/a.zip").write_bytes(file.getvalue().replace(stand_in.encode(), name.encode(codec)))
     source = Source(name="s", kind="folder", path="data", **settings)
     [row] = index(workspace, source).to_pylist()
