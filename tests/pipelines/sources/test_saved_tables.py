@@ -143,7 +143,7 @@ def test_a_row_with_a_key_column_keeps_its_url(workspace, index):
     Path("data/t.csv").write_text(f"id,url\n7,{url}\n")
     source = Source(name="s", kind="csv", media="image", path="data", key_column="id")
     [row] = index(workspace, source).to_pylist()
-    assert (row["key"], json.loads(row["metadata"])) == ("7", {"id": 7, "download_url": url})
+    assert (row["key"], json.loads(row["metadata"])) == ("7", {"id": "7", "download_url": url})
 
 
 def test_init_asks_if_two_columns_give_the_rows_different_files():
@@ -211,6 +211,14 @@ def test_init_separates_a_line_of_tags_from_a_sentence_and_asks_for_the_split():
     source, notes = init()
     assert source["caption_lines"] == "separate"
     assert "complete and uncomment `split: all" in notes
+
+
+def test_init_does_not_separate_lines_if_another_file_has_paragraphs():
+    save_image("data/a.png", 0, caption="cat, tabby, green eyes\nA tabby cat.")
+    save_image("data/b.png", 1, caption="A barn stands in a field.\n\nThe sky is grey.")
+    source, notes = init()
+    assert "caption_lines" not in source
+    assert "complete and uncomment `caption_lines" in notes
 
 
 @pytest.mark.parametrize(

@@ -109,7 +109,7 @@ def test_an_image_that_arrives_after_its_conversation_is_read(num_early):
         save_image(f"pool/images/{number}.png", number)
     rules = [{"name": "images", "keep": "num_images_kept = num_images"}]
     recipe = save_recipe("pool", "jsonl", media="conversation", decide={"rules": rules})
-    command("curate", recipe)
+    command("curate", recipe, "--allow-empty")
     assert len(select(KEPT)) == num_early
 
     for number in range(num_early, 2):

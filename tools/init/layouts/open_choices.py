@@ -31,13 +31,24 @@ def settle_choices(layout: Layout, path: str) -> Layout:
     if not captions:
         return layout
     # Whole sentences may be one description. A list of tags beside a sentence is another caption.
-    if any(all(map(is_whole_sentence, split_lines(caption))) for caption in captions):
+    has_sentences = any(all(map(is_whole_sentence, split_lines(text))) for text in captions)
+    if has_sentences or _count_separable(layout, path) > len(captions):
         assumed = layout.assumed | {"caption_lines": "together"}
         # A recipe gets one open line, and a run asks for the other.
         return replace(layout, open_line=layout.open_line or _CAPTION_LINE, assumed=assumed)
     note = "each line of a text file is a caption. If not, set `caption_lines` to `together`"
     settings = layout.settings | {"caption_lines": "separate"}
     return replace(layout, settings=settings, notes=[*layout.notes, note])
+
+
+def _count_separable(layout: Layout, path: str) -> int:
+    """Count the first captions that `separate` would cut, which includes paragraphs and tags."""
+    source = layout.source(path)
+    entries = list_source(source)
+    together = samples_to_check(replace(source, caption_lines="together"), entries)
+    separate = samples_to_check(replace(source, caption_lines="separate"), entries)
+    pairs = zip(together, separate, strict=True)
+    return sum(whole.get("caption") != cut.get("caption") for whole, cut in pairs)
 
 
 def _read_undecided_captions(layout: Layout, path: str) -> list[str]:

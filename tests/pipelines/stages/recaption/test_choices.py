@@ -99,7 +99,7 @@ def test_documents_have_the_usable_captions_of_all_layouts(capsys):
     # Each document maps its captions to their weights. all_bad.jpg gets no document.
     assert curate() == {
         "lines.jpg": dict.fromkeys(CAPTIONS, 0.333),
-        "paragraphs.jpg": {f"{SHORT}\n\n{LONG}": 1},
+        "paragraphs.jpg": {SHORT: 0.5, LONG: 0.5},
         "bare.jpg": {TAGS: 0.5, SHORT: 0.5},
         "weights.jpg": {TAGS: 0.75, SHORT: 0.25},
         "labels.jpg": {SHORT: 1},
@@ -115,7 +115,9 @@ def test_documents_have_the_usable_captions_of_all_layouts(capsys):
 
     # With this option of the source, the three lines are a single caption.
     write_recipe({"caption_lines": "together"})
-    assert curate()["lines.jpg"] == {"\n".join(CAPTIONS): 1}
+    documents = curate()
+    assert documents["lines.jpg"] == {"\n".join(CAPTIONS): 1}
+    assert documents["paragraphs.jpg"] == {f"{SHORT}\n\n{LONG}": 1}
 
 
 def test_styles_of_a_model_join_the_given_captions():
