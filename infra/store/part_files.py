@@ -55,7 +55,14 @@ def part_file(origin: str, digest: str) -> str:
 def encode_part(
     table: pa.Table, schema: pa.Schema, key: str, name: str = "a part", *, is_unique: bool = True
 ) -> bytes:
-    """Encode a table as Parquet in canonical form, so that equal rows give equal bytes.
+    """Return the result of `to_stored_form` as a Parquet file."""
+    return encode(to_stored_form(table, schema, key, name, is_unique=is_unique))
+
+
+def to_stored_form(
+    table: pa.Table, schema: pa.Schema, key: str, name: str = "a part", *, is_unique: bool = True
+) -> pa.Table:
+    """Return a table in the canonical form of a part, in which equal rows give equal bytes.
 
     Args:
         table: The rows, in any order.
@@ -75,7 +82,7 @@ def encode_part(
     previous_keys = keys.slice(0, max(len(keys) - 1, 0))
     has_duplicates = pc.any(pc.equal(keys.slice(1), previous_keys)).as_py()
     assert not (is_unique and has_duplicates), f"{name}: {key} is not unique"
-    return encode(table)
+    return table
 
 
 def encode(table: pa.Table) -> bytes:

@@ -34,8 +34,9 @@ from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailable
 from nextscale.infra.installation import install_command
 from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.outages import read_wait_s
-from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
+from nextscale.infra.store.part_files import encode, has_media, to_stored_form, without_media
 from nextscale.infra.store.providers import S3, provider_of
+from nextscale.infra.store.row_digest import digest_rows
 
 # Each request to an object store is slow, so ranges with small gaps are fetched together.
 MAX_GAP_BYTES = 1 << 20  # S3 sends this much in about the time that it needs to answer a request.
@@ -453,10 +454,9 @@ class Storage:
     def write_part(
         self, relative: str, table: pa.Table, schema: pa.Schema, key: str, *, is_unique: bool = True
     ) -> str:
-        """Write a part of a table with reproducible bytes, and return the file's digest.
+        """Write a part of a table with reproducible bytes, and return the digest of its rows.
 
-        If the part has media, a second file gets only the other columns. Reading them from the full
-        file would need one request per row group.
+        If the part has media, a second file gets only the other columns (see `part_files`).
 
         Args:
             relative: The path of the Parquet file below the root.
@@ -465,12 +465,12 @@ class Storage:
             key: The column by which the rows are sorted.
             is_unique: Whether to raise AssertionError if two rows have the same key.
         """
+        rows = to_stored_form(table, schema, key, relative, is_unique=is_unique)
         if has_media(schema):
-            others = pa.schema([field for field in schema if not has_media(pa.schema([field]))])
-            self.write(without_media(relative), encode_part(table, others, key, relative))
-        data = encode_part(table, schema, key, relative, is_unique=is_unique)
-        self.write(relative, data)
-        return content_digest(data)
+            others = [field.name for field in schema if not has_media(pa.schema([field]))]
+            self.write_rows(without_media(relative), rows.select(others))
+        self.write_rows(relative, rows)
+        return digest_rows(rows)
 
 
 def version_of(info: dict[str, Any]) -> str:

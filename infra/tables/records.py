@@ -10,11 +10,12 @@ a part that was recomputed with the same content leaves later tables up to date.
     row_spec     a table      its operators, with `version`, `identity` and non-default parameters
     settings     a table      its `row_spec` and the settings of all earlier tables, but no data
     fingerprint  a part       the `row_spec`, the `RowFilter`, and the versions of its input parts
-    version      a part       its content
+    version      a part       its rows, and not the bytes of its file
 
-Device, batch size and pool are not hashed, so tuning them never repeats work. A new parameter with
-a default changes no hash, but a changed default needs a new `version` of the operator. Renaming an
-operator class or field recomputes the tables of all users, so mention it in the changelog.
+Device, batch size, pool and the versions of libraries are not hashed, so neither tuning nor an
+upgrade repeats work. A new parameter with a default changes no hash, but a changed default needs a
+new `version` of the operator. Renaming an operator class or field recomputes the tables of all
+users, so mention it in the changelog.
 
 A new version of a table becomes visible when its record ``<table>/_table.json`` is written, which
 is the last step. Records of earlier versions are in ``<table>/_versions``. If recipes with other

@@ -23,6 +23,7 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, SUFFIX, part_file
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.migrations.file_versions import list_file_versions
 from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of, origin_prefixes
 from nextscale.infra.tables.records import (
     Part,
@@ -71,6 +72,8 @@ class Job:
     other_parts: tuple[Part, ...] = ()
     # Whether `previous` has other parameters, so that only some of its rows are valid.
     shares_rows: bool = False
+    # The stored parts whose versions stay if their rows are equal, even with other operators.
+    file_versions: Mapping[str, Part] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
         """Include the values that need all parts, so that no worker has to compute them."""
@@ -365,6 +368,7 @@ def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> 
         unit_folders=frozenset(f"{units}/{name}" for name in storage.names(units)),
         other_parts=tuple(other_parts.values()),
         shares_rows=shares_rows,
+        file_versions=list_file_versions(previous or latest),
     )
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.store.part_files import to_stored_form
 from nextscale.infra.tables.image_keys import IMAGE_KEYS
 from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
@@ -21,6 +22,7 @@ from nextscale.pipelines.engine.reuse import (
 from nextscale.pipelines.engine.row_inputs import (
     INPUT_DIGEST,
     ROW_INPUTS,
+    keeps_file_version,
     part_version,
     path_of,
     read_row_inputs,
@@ -94,14 +96,14 @@ def write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> F
     table = pa.concat_tables(tables).sort_by(phase.key)
     # A phase with `assign_ids` may write duplicate keys, because that hook resolves them later.
     is_unique = phase.assign_ids is None
-    file_digest = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
+    rows_digest = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
 
     num_recovered = 0
     if len(split.retried):
         failed_keys = table.filter(pc.is_valid(table["error"]))[phase.key].combine_chunks()
         num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed_keys))).as_py()
     metadata = {
-        "version": part_version(file_digest, table),
+        "version": _choose_version(job, part, rows_digest, table),
         "num_failed": str(count_failed(table)),
         "num_unread": str(_count_unread(job, table)),
         "num_retried": str(len(split.retried)),
@@ -114,6 +116,17 @@ def write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> F
     write_row_inputs(storage, path, table, metadata)
     finished = _describe(job, part, len(table), metadata)
     return finished._replace(num_precomputed=len(split.precomputed or ()))
+
+
+def _choose_version(job: Job, part: int, rows_digest: str, rows: pa.Table) -> str:
+    """Return the version of a part, given its sorted rows with their `ROW_INPUTS`."""
+    phase = job.phase
+    earlier = job.file_versions.get(phase.input.part(part).origin)
+    if earlier is not None:
+        values = to_stored_form(rows, phase.schema, phase.key, is_unique=False)
+        if keeps_file_version(job.storage, phase.table, earlier, values, rows):
+            return earlier.version
+    return part_version(rows_digest, rows)
 
 
 def _group_reused(job: Job, split: Split) -> dict[str, pa.Table]:

@@ -21,9 +21,11 @@ from numpy.typing import NDArray
 from nextscale.infra.schema import DOCUMENTS, OPTIONAL_INPUTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import SUFFIX
+from nextscale.infra.store.row_digest import OF_ROWS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.image_keys import IMAGE_KEYS
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.migrations.file_versions import has_rows
+from nextscale.infra.tables.records import Part, TableRecord
 
 FILE_VERSION = "_version"
 """An input column with a number that changes when the row's file or stored values change."""
@@ -118,10 +120,21 @@ def _hash64(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")
 
 
-def part_version(file_digest: str, rows: pa.Table) -> str:
-    """Return the version of a part, given the digest of its file and the digests of its rows."""
-    # The part's own bytes are not enough: a sample's file may change while its row stays the same.
-    return digest(file_digest, *map(str, rows[CONTENT_DIGEST].to_pylist()))
+def part_version(rows_digest: str, rows: pa.Table) -> str:
+    """Return the version of a part, given `digest_rows` of its values and its `ROW_INPUTS`."""
+    # The values are not enough: a sample's file may change while its row stays the same.
+    return digest(rows_digest, *map(str, rows[CONTENT_DIGEST].to_pylist())) + OF_ROWS
+
+
+def keeps_file_version(
+    storage: Storage, table: str, part: Part, rows: pa.Table, inputs: pa.Table
+) -> bool:
+    """Return whether a part of `list_file_versions` has these stored rows and `ROW_INPUTS`."""
+
+    def has_same_inputs(path: str) -> bool:
+        return bool(read_row_inputs(storage, path)[CONTENT_DIGEST].equals(inputs[CONTENT_DIGEST]))
+
+    return has_rows(storage, table, part, rows, has_same_inputs)
 
 
 def path_of(part: str) -> str:

@@ -15,9 +15,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.store.part_files import PARTS, encode_part, part_file
-from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.store.part_files import PARTS, part_file, to_stored_form
+from nextscale.infra.store.row_digest import digest_rows
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.migrations.file_versions import has_rows
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table
@@ -71,18 +73,20 @@ class WholeTable:
         path = f"{self.table}/{file}"
         is_written = self.is_written(origin)
         rows = self.storage.read_table(path) if is_written else compute()
-        data = encode_part(rows, self.schema, self.key, path)
-        content_hash = content_digest(data)
+        stored_rows = to_stored_form(rows, self.schema, self.key, path)
+        version = digest_rows(stored_rows)
 
         old_part = self._previous_parts.get(origin)
-        if old_part is not None and old_part.version == content_hash:
+        if old_part is not None and (
+            old_part.version == version or has_rows(self.storage, self.table, old_part, stored_rows)
+        ):
             return replace(old_part, fingerprint=self.fingerprint)
         if not is_written:
-            self.storage.write(path, data)
+            self.storage.write_rows(path, stored_rows)
         num_failed = 0
         if "status" in rows.column_names:
             num_failed = pc.sum(pc.equal(rows["status"], "failed")).as_py() or 0
-        return Part(file, len(rows), num_failed, origin, self.fingerprint, content_hash)
+        return Part(file, len(rows), num_failed, origin, self.fingerprint, version)
 
 
 def write_rows(storage: Storage, table: str, version: str, rows: pa.Table) -> TableRecord:

@@ -23,8 +23,9 @@ from nextscale.infra.schema import CAPTIONS, REJECTIONS, TOKENS, digest
 from nextscale.infra.sql import databases
 from nextscale.infra.sql.catalog_file import write_catalog
 from nextscale.infra.sql.queries import connect_in_memory, scan
-from nextscale.infra.store.part_files import encode_part, part_file
-from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.store.part_files import part_file, to_stored_form
+from nextscale.infra.store.row_digest import digest_rows
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases, records, versions
 from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.migrations.formats import read_workspace_format
@@ -297,11 +298,11 @@ def _count_text_faults(batch: pa.Table) -> TextFaults:
 def _write_part(storage: Storage, table: str, rows: pa.Table) -> Part:
     """Write the first row of each id to a file. Retries are safe, as its content names it."""
     first_rows = pc.index_in(rows["doc_id"].unique(), rows["doc_id"].combine_chunks())
-    data = encode_part(rows.take(first_rows), TOKENS, "doc_id")
-    version = content_digest(data)
+    rows = to_stored_form(rows.take(first_rows), TOKENS, "doc_id")
+    version = digest_rows(rows)
     origin = f"rows/{version}"
     file = part_file(origin, version)
-    storage.write(f"{table}/{file}", data)
+    storage.write_rows(f"{table}/{file}", rows)
     return Part(file, len(first_rows), 0, origin, version, version)
 
 

@@ -21,14 +21,17 @@ import pyarrow as pa
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, digest
-from nextscale.infra.store.part_files import encode_part, part_file
-from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.store.part_files import part_file, to_stored_form
+from nextscale.infra.store.row_digest import digest_rows
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
+from nextscale.infra.tables.migrations.file_versions import list_file_versions
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.dataflow import GROUP_KEY, Dataflow, run_dataflow
 from nextscale.pipelines.engine.pool import Retry, RunCosts, count_failed
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
+    keeps_file_version,
     part_version,
     path_of,
     read_row_inputs,
@@ -142,7 +145,9 @@ class JoinedTable(Table):
             if needs_match and not matches:
                 return self._explain_no_match(storage, join)
             all_matches += matches
-        return flow.collect(flow.map_groups(partial(self._write_part, storage), all_matches))
+        file_versions = list_file_versions(records.load_record(storage, self.table))
+        write_part = partial(self._write_part, storage, file_versions)
+        return flow.collect(flow.map_groups(write_part, all_matches))
 
     def _explain_no_match(self, storage: Storage, join: Join) -> ConfigError:
         """Return an error with an example of the keys on both sides, and with a key that fits."""
@@ -168,11 +173,13 @@ class JoinedTable(Table):
     def _read_part(self, storage: Storage, number: int) -> pa.Table:
         return storage.read_table(self.index.path(number))
 
-    def _write_part(self, storage: Storage, matches: pa.Table) -> pa.Table:
+    def _write_part(
+        self, storage: Storage, file_versions: dict[str, Part], matches: pa.Table
+    ) -> pa.Table:
         """Store a part under the hash of its content, so that an unchanged part keeps its file."""
         number = matches[GROUP_KEY][0].as_py()
         samples, counts = add_matches(self.source, self._read_part(storage, number), matches)
-        data = encode_part(samples, SAMPLES, "sample_id")
+        samples = to_stored_form(samples, SAMPLES, "sample_id")
 
         # With these digests, `row_versions` are those of the index, so no video looks changed.
         inputs = read_row_inputs(storage, self.index.path(number))
@@ -180,13 +187,16 @@ class JoinedTable(Table):
         digests = pa.array(with_operators(versions, self.row_spec))
         inputs = inputs.drop_columns(CONTENT_DIGEST).append_column(CONTENT_DIGEST, digests)
 
-        version = part_version(content_digest(data), inputs)
+        version = part_version(digest_rows(samples), inputs)
         origin = self.index.parts[number].origin
+        earlier = file_versions.get(origin)
+        if earlier and keeps_file_version(storage, self.table, earlier, samples, inputs):
+            version = earlier.version
         num_failed = count_failed(samples)
         part = Part(part_file(origin, version), len(samples), num_failed, origin, version, version)
         path = f"{self.table}/{part.file}"
         if not storage.exists(path_of(path)):
-            storage.write(path, data)
+            storage.write_rows(path, samples)
             write_row_inputs(
                 storage, path, inputs, {"version": version, "num_failed": str(num_failed)}
             )
