@@ -1,7 +1,6 @@
 """The detector and the recogniser of PP-OCRv6 small (PaddleOCR), from the package rapidocr."""
 
 import importlib.util
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import cache_models
+from nextscale.infra.tables.migrations.library_weights import identify_weights
 from nextscale.infra.telemetry import without_telemetry
 
 _DETECTOR = "PP-OCRv6_det_small.onnx"
@@ -20,14 +20,13 @@ _RECOGNIZER = "PP-OCRv6_rec_small.onnx"
 
 
 def ocr_identity(*, recognize: bool = True) -> str:
-    """Return rapidocr's version and the hashes of its models, for an operator's fingerprint.
+    """Return the identity of the models' weights, for an operator's fingerprint.
 
     Without ``recognize``, only the detector counts. Raises ConfigError if rapidocr is missing.
     """
     models = _find_models_folder()
     names = (_DETECTOR, _RECOGNIZER) if recognize else (_DETECTOR,)
-    hashes = " ".join(hash_file(models / name) for name in names)
-    return f"rapidocr {version('rapidocr')} {hashes}"
+    return identify_weights(*(hash_file(models / name) for name in names))
 
 
 def _find_models_folder() -> Path:

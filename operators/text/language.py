@@ -5,16 +5,19 @@ T. Baldwin, "langid.py: An Off-the-shelf Language Identification Tool", ACL 2012
 A. Barbaresi). The package contains the model.
 """
 
+import importlib.util
 from dataclasses import dataclass
 from functools import lru_cache
-from importlib import metadata
+from pathlib import Path
 from typing import Any, ClassVar
 
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
-from nextscale.infra.schema import column, digest, make_schema
+from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.schema import column, make_schema
+from nextscale.infra.tables.migrations.library_weights import identify_weights
 from nextscale.operators.columns import append_rows
 from nextscale.operators.operator import Operator
 from nextscale.operators.text.text_probe import Turn, read_texts
@@ -46,11 +49,8 @@ class Language(Operator):
 
     @property
     def identity(self) -> str:
-        """Digest of the model's version. Raises ConfigError if py3langid is not installed."""
-        try:
-            return digest("py3langid", metadata.version("py3langid"))
-        except metadata.PackageNotFoundError:
-            raise ConfigError(_NOT_INSTALLED) from None
+        """The identity of the model's weights. Raises ConfigError if py3langid is missing."""
+        return identify_weights(hash_file(_find_model()))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         texts, errors = read_texts(batch, "language")
@@ -67,13 +67,18 @@ class Language(Operator):
         return {"language": name, "language_score": round(score, 4)}
 
 
+def _find_model() -> Path:
+    """Return the file of py3langid's model, without importing it. Raises ConfigError."""
+    spec = importlib.util.find_spec("py3langid")
+    if spec is None or spec.origin is None:
+        raise ConfigError(_NOT_INSTALLED)
+    return Path(spec.origin).parent / "data" / "model.npz.xz"
+
+
 @lru_cache(maxsize=1)
 def load_identifier() -> Any:
     """Return py3langid's classifier. Raises ConfigError if the package is not installed."""
-    try:
-        from py3langid.langid import MODEL_FILE
-    except ImportError:
-        raise ConfigError(_NOT_INSTALLED) from None
+    model = _find_model()
     from nextscale.operators.text.language_model import CompiledIdentifier
 
-    return CompiledIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
+    return CompiledIdentifier.from_model_file(model, norm_probs=True)

@@ -198,9 +198,10 @@ def test_a_large_square_box_is_an_object_and_not_text() -> None:
 
 
 def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The identity starts with the version of the installed package.
+    # These weights keep the identity of 0.4.0, whichever release of rapidocr has them.
+    monkeypatch.setattr("importlib.metadata.version", lambda name: "9.9")
     identity = TextInImage().identity
-    assert identity.startswith("rapidocr 3.")
+    assert identity.startswith("rapidocr 3.10.1 ")
     assert identity.startswith(TextInImage(recognize=False).identity)
 
     # Hide each package in turn.

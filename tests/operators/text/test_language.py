@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from nextscale.infra.schema import digest
 from nextscale.operators.text.language import MAX_CHARS, UNKNOWN, Language, load_identifier
 from tests.operators.text.example_texts import SENTENCES, text_batch
 
@@ -84,10 +85,11 @@ def test_the_model_is_not_pickled_and_its_version_is_in_the_identity(
     assert len(pickle.dumps(operator)) < 500
     assert pickle.loads(pickle.dumps(operator)) == operator
 
-    # Another version of the installed package changes the identity.
-    old_identity = operator.identity
+    # The weights decide the identity, and those of py3langid 0.4.0 keep their stored scores.
     monkeypatch.setattr("importlib.metadata.version", lambda name: "9.9")
-    assert operator.identity != old_identity
+    assert operator.identity == digest("py3langid", "0.4.0")
+    monkeypatch.setattr("nextscale.operators.text.language.hash_file", lambda path: "other")
+    assert operator.identity != digest("py3langid", "0.4.0")
 
 
 def test_the_compiled_loop_gives_the_scores_of_the_library() -> None:

@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from importlib.metadata import PackageNotFoundError
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -334,10 +334,7 @@ def test_mistakes_are_reported_before_any_work(
     only_texts = make_recipe(workspace, texts, sources=[sources[0]])
     check(only_texts)  # Only the first line is checked, and it is not a chat.
 
-    def missing(name: str) -> str:
-        raise PackageNotFoundError(name)
-
     # The package for language detection appears to be missing.
-    monkeypatch.setattr("importlib.metadata.version", missing)
+    monkeypatch.setitem(sys.modules, "py3langid", None)
     assert f"Language: py3langid is not installed: {install_command('text')}" in error_of()
     assert not (workspace / "samples").exists()
