@@ -32,6 +32,8 @@ ANSWERS = "answers"
 """The folder of the store in a workspace."""
 PIXELS_PREFIX = "pixels-"
 """Marks a content hash that stands for decoded pixels, because their file is not known."""
+INPUTS_PREFIX = "inputs-"
+"""Marks a content hash that stands for a question and the inputs of its image's transforms."""
 GENERATED_IMAGE = pa.struct(
     {
         "uri": pa.string(),

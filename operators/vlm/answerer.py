@@ -1,7 +1,7 @@
 """Answer a stream of questions: from the workspace, from an open request, or by a new request."""
 
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
@@ -38,6 +38,7 @@ def find_histories(stored: StoredAnswers, asked: Sequence[Asked]) -> dict[Answer
     """Return `StoredAnswers.find_history` for questions. The caller must then save ``stored``."""
     histories = stored.find_history({question.key for question, _ in asked})
     _copy_equivalent_answers(stored, asked, histories)
+    _link_transformed_images(stored, asked, histories)
     for question, sample_id in asked:
         # Without the hash of a file, only a sample's id leads a takedown to the answer.
         rows = histories[question.key]
@@ -86,6 +87,34 @@ def _copy_equivalent_answers(
                 hashes = tuple(row["content_hashes"])
                 new_key = key._replace(max_tokens=row["max_tokens"], content_hashes=hashes)
                 histories[key].append(stored.add(new_key, Answer.from_row(row), sample_id))
+
+
+def _link_transformed_images(
+    stored: StoredAnswers, asked: Sequence[Asked], histories: dict[AnswerKey, list[Row]]
+) -> None:
+    """Store the answers about transformed images under both their pixels and their inputs.
+
+    An edit of the transform may keep the pixels. Another decoder keeps the inputs, but may change
+    the last bits of the pixels.
+    """
+    transformed = [item for item in asked if item.question.inputs_hash]
+    subjects = {question.key.subject for question, _ in transformed if not histories[question.key]}
+    by_inputs = defaultdict(list)
+    for row in without_discarded(stored.find_rows("subject", subjects)):
+        for name in row["content_hashes"]:
+            by_inputs[name].append(row)
+
+    for question, sample_id in transformed:
+        history = histories[question.key]
+        if any(question.inputs_hash in row["content_hashes"] for row in history):
+            continue
+        rows = without_discarded(history) if history else by_inputs[question.inputs_hash]
+        # A copy keeps its time, so that the oldest answer is used and a retry discards all copies.
+        for row in {row["unix_s"]: row for row in rows}.values():
+            hashes = list(dict.fromkeys([*row["content_hashes"], question.inputs_hash]))
+            copy = row | {"question": question.key.question, "content_hashes": hashes}
+            stored.add_copy(copy, sample_id or row["sample_id"])
+            history.append(copy)
 
 
 def _is_from_declared_model(row: Row, question: Question) -> bool:
@@ -208,13 +237,14 @@ class Answerer:
     def _send(self, item: Asked, future: Future[Answer], *, is_hard: bool) -> None:
         """Queue a request. Its callbacks run in the client's thread."""
         key = item.question.key  # The callbacks must not keep the question's images in memory.
+        stored_key = item.question.stored_key
         sample_id = item.sample_id
         replies = []
 
         def receive(reply: Reply) -> None:
             replies.append(reply)
             if self._stored and reply.is_final:
-                self._stored.add(key, reply.answer, sample_id)
+                self._stored.add(stored_key, reply.answer, sample_id)
                 self._recent.append((key, bool(reply.failed_checks)))
 
         def finish(request: Future[Any]) -> None:

@@ -180,7 +180,7 @@ def _find_or_ask(parameters: RequestParameters, asked: Sequence[Asked]) -> dict[
             for question, sample_id in asked:
                 reply = replies.get(question.key)
                 if reply and reply.is_final:
-                    stored.add(question.key, reply.answer, sample_id)
+                    stored.add(question.stored_key, reply.answer, sample_id)
             stored.save()
 
     for key, (answer, _) in replies.items():

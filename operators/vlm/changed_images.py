@@ -8,8 +8,10 @@ from typing import Any, ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import digest
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.columns import compute_rows
 from nextscale.operators.image.blurred_boxes import read_boxes
 from nextscale.operators.image.probe import Probe
@@ -45,9 +47,19 @@ class ImageChanges:
         """
         values = batch.select([*self.columns, "error"]).to_pylist()
         rows = zip(images, batch["bytes"], values, strict=True)
-        return compute_rows(errors, "probe", rows, lambda row: self._change(*row))
+        identity = self._identify_transforms()
+        return compute_rows(errors, "probe", rows, lambda row: self._change(*row, identity))
 
-    def _change(self, image: Shown | None, file: pa.Scalar, row: dict[str, Any]) -> Shown | None:
+    def _identify_transforms(self) -> str | None:
+        """Return a hash of the transforms, or None if one has neither a source nor a version."""
+        try:
+            return digest(canonical(self.transforms))
+        except ConfigError, TypeError:  # Ray datasets need no fingerprint, and accept any options.
+            return None
+
+    def _change(
+        self, image: Shown | None, file: pa.Scalar, row: dict[str, Any], identity: str | None
+    ) -> Shown | None:
         boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
         change = chain_transforms(self.transforms, row)
         if image is None or not (boxes or change):
@@ -70,5 +82,9 @@ class ImageChanges:
         changed = change(blur())
         if np.array_equal(changed, blur()):
             return image
-        view = view._replace(part=f"{view.part} changed {hash_pixels(changed)}")
-        return Shown([view], lambda: [changed])
+        result = view._replace(part=f"{view.part} changed {hash_pixels(changed)}")
+        if identity is None:
+            return Shown([result], lambda: [changed])
+        values = [row[name] for transform in self.transforms for name in transform.reads]
+        inputs = view._replace(part=f"{view.part} changed by {digest(identity, repr(values))}")
+        return Shown([result], lambda: [changed], [inputs])

@@ -17,6 +17,7 @@ from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, without_revision
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import ANSWERS_COLUMN, IDENTIFYING, digest
+from nextscale.infra.tables.answer_files import INPUTS_PREFIX
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
@@ -25,7 +26,7 @@ from nextscale.operators.vlm.caption_checks import check_language
 from nextscale.operators.vlm.caption_style import FilledStyle, Style
 from nextscale.operators.vlm.endpoint import Endpoint
 from nextscale.operators.vlm.prompt import columns_of, read_prompt
-from nextscale.operators.vlm.shown import PAGE_SIDE, SHORT_SIDE, hash_pixels, views_of
+from nextscale.operators.vlm.shown import PAGE_SIDE, SHORT_SIDE, Shown, View, hash_pixels, views_of
 from nextscale.operators.vlm.stored_answers import Answer, AnswerKey, Kind, with_own_seed
 
 JPEG_QUALITY = 90
@@ -412,8 +413,23 @@ class Question:
 
     @cached_property
     def key(self) -> AnswerKey:
-        """What the answer is stored under. It depends neither on pixels nor on the wire format."""
-        views = views_of(self.images, self.short_side)
+        """What the answer is stored under. It does not depend on the wire format."""
+        return self._key_for(views_of(self.images, self.short_side))
+
+    @cached_property
+    def inputs_hash(self) -> str | None:
+        """A second name for a question about a transformed image, which lacks its pixels' hash."""
+        if not isinstance(self.images, Shown) or self.images.input_views == self.images.views:
+            return None
+        return INPUTS_PREFIX + self._key_for(self.images.input_views).question
+
+    @property
+    def stored_key(self) -> AnswerKey:
+        """The `key` with any `inputs_hash`, for storing an answer."""
+        hashes = (*self.key.content_hashes, *filter(None, [self.inputs_hash]))
+        return self.key._replace(content_hashes=hashes)
+
+    def _key_for(self, views: Sequence[View]) -> AnswerKey:
         settings = {name: value for name, value in self.parameters.items() if name != "max_tokens"}
         question = [views, self.labels, self.text, settings, self.engine_settings, self.choices]
         question += [self.system] if self.system else []

@@ -39,10 +39,17 @@ class Shown(Sequence[Pixels]):
     Args:
         views: What the images are made from.
         decode: Returns the images. It is called at most once.
+        input_views: The same views with a transform's inputs in place of the hash of its result.
     """
 
-    def __init__(self, views: Iterable[View], decode: Callable[[], Iterable[Pixels]]) -> None:
+    def __init__(
+        self,
+        views: Iterable[View],
+        decode: Callable[[], Iterable[Pixels]],
+        input_views: Iterable[View] = (),
+    ) -> None:
         self.views = tuple(views)
+        self.input_views = tuple(input_views) or self.views
         self._decode = decode
 
     @cached_property
@@ -114,7 +121,8 @@ def show_frame(
 def show_together(parts: Sequence[Shown]) -> Shown:
     """Show the images of several `Shown`, in their order."""
     views = (view for shown in parts for view in shown.views)
-    return Shown(views, lambda: chain.from_iterable(parts))
+    input_views = (view for shown in parts for view in shown.input_views)
+    return Shown(views, lambda: chain.from_iterable(parts), input_views)
 
 
 def views_of(images: Sequence[Pixels], short_side: int) -> tuple[View, ...]:

@@ -15,6 +15,7 @@ from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.image.probe import Probe
 from tests.chat_server import chat_server, completion, image_urls
 from tests.pipelines.projects import HASHES, command, read_segments, save_image, save_recipe, select
 
@@ -136,6 +137,34 @@ def test_a_transform_applies_before_a_request_and_only_its_changes_are_paid(role
     recipe = save_recipe("pool", **ask(role, settings))
     command("curate", recipe, f"documents={json.dumps(documents)}")
     assert [np.asarray(image)[:60].min() > 240 for image in images] == [True, True]
+
+
+@pytest.mark.parametrize("role", ["captioner", "judge"])
+def test_a_transformed_image_keeps_its_answer_if_the_decoder_changes_its_last_bits(role, server):
+    settings, images = server
+    save_faces(dict.fromkeys(range(2)))
+    Path("covers.py").write_text(TRANSFORMS)
+    decode_file = Probe.decode_file
+
+    def decode_differently(*arguments, **options):
+        values, rgb = decode_file(*arguments, **options)
+        return values, rgb ^ 1
+
+    def curate(name, version, width=128):
+        transform = {"use": "covers:cover", "reads": ["key"], "options": {"width": width}}
+        transform["version"] = version
+        documents = {"level": 64, "transforms": [transform]}
+        recipe = save_recipe("pool", **ask(role, settings))
+        images.clear()
+        names = (f"dataset={name}", f"sources.pool.name={name}")
+        command("curate", recipe, f"documents={json.dumps(documents)}", *names, "--yes")
+        return sum(image.size == (128, 128) for image in images)
+
+    assert curate("first", version=1) == 2
+    assert curate("edited", version=2) == 0  # The pixels are equal.
+    with mock.patch.object(Probe, "decode_file", decode_differently):
+        assert curate("upgraded", version=2) == 0
+        assert curate("other", version=2, width=100) == 2
 
 
 def test_a_judge_gets_a_transform_that_reads_a_score_of_an_earlier_group(server):
