@@ -56,6 +56,24 @@ class Box(NamedTuple):
         box_width = (self.right - self.left) * width
         return self.top * height, self.left * width, box_height, box_width
 
+    def locate(self, inner: "Box") -> "Box":
+        """Return a box that is given in fractions of this one, in fractions of the whole image."""
+        left, top, _ = self._to_whole @ (inner.left, inner.top, 1)
+        right, bottom, _ = self._to_whole @ (inner.right, inner.bottom, 1)
+        return Box(left, top, right, bottom)
+
+    def restrict(self, transform: Transform) -> Transform:
+        """Return the transform between two images after both are cropped to this box."""
+        if np.array_equal(transform, IDENTITY):  # Rounding errors would cause a warp.
+            return transform
+        return (np.linalg.inv(self._to_whole) @ _square(transform) @ self._to_whole)[:2]
+
+    @property
+    def _to_whole(self) -> NDArray[np.float64]:
+        width = self.right - self.left
+        height = self.bottom - self.top
+        return np.array([[width, 0, self.left], [0, height, self.top], [0, 0, 1]], np.float64)
+
     def slices(self, image: Pixels) -> tuple[slice, slice]:
         """Return the box's rows and columns in an image."""
         height, width = image.shape[:2]

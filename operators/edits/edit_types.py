@@ -58,6 +58,61 @@ _INSTRUCTIONS = {
 """Patterns for instructions that change the whole image. They are stricter than those for names,
 because "add a camera" and "remove the traffic light" are local edits."""
 
+_FILLER = (
+    r"please|now|just|then|also|maybe|(can|could|would|should) (you|we)|let'?s|let us|try to"
+    r"|i('d| would)? (want|like|need) (you )?to|(we|you) (should|could|can)"
+)
+_MAX_CHARS = 300  # Long instructions name their main change first.
+_START = rf"^\W*(({_FILLER}),? )*"
+_WORDING = r"text|words?|letters?|lettering|caption|title|headline|writing|font"
+_CONDITIONS = (
+    r"night(time)?|day(time)?|evening|dusk|dawn|sunset|winter|summer|autumn|fall|spring"
+    r"|(snow|rain|fog|storm)(g?y|ing)?|sunny|cloudy|black[ -]and[ -]white|gr[ae]yscale"
+)
+_OTHER_INSTRUCTIONS = {
+    "tone": (
+        rf"{_START}(make|let|turn|change|convert|set) (it|this|day|night|(the|this) "
+        r"(image|photo|picture|scene|weather|season|time( of day)?)) "
+        rf"((be|to|into|look|like|an?) )*({_CONDITIONS})\b|天气|季节"
+    ),
+    "background": (
+        rf"{_START}(make|turn|erase|blur|edit|modify) the background\b"
+        r"|(改|换|删|去).{0,2}背景|背景.?(替换|[改换变][成为])"
+    ),
+    "text": (
+        rf"{_START}(write|spell)\b|\b({_WORDING})\b|文字|文本|字体"
+        r"|\b(sign|label|banner|shirt|board|poster|it) (to |that |should )?(says?|reads?)\b"
+    ),
+    "replace": (
+        rf"{_START}(replace|swap|substitute|switch|exchange)\b|替换|换成|换为"
+        rf"|{_START}(change|turn|transform|convert) (?!.*\bcolou?r).*( (into|for) | (to|with) an? )"
+        r"|\b(instead of|in place of|replaced)\b"
+    ),
+    "remove": (
+        rf"{_START}(remove|erase|delete|eliminate|empty|get rid of)\b|删除|删掉|去掉|去除|移除"
+        rf"|{_START}(take|cut) (\w+ ){{0,3}}(out|off|away)\b"
+        r"|\b(disappears?|vanish|removed|there (be|was|were|is|are) no)\b"
+    ),
+    "add": (
+        rf"{_START}(add|put|place|insert|include|attach|hang|give|fill|draw an?)\b"
+        rf"|{_START}((let|have) there be|(what if )?there (should be|was|were|is|are))\b"
+        rf"|{_START}(let|have|make) (an?|some) |\b(wear|hold)(s|ing)? (?!with )|添加|增加|加上|戴上"
+    ),
+    "motion": (
+        rf"{_START}(move|raise|lower|lift|open|close|bend|tilt|flip|drop|rotate)\b|移动"
+        rf"|{_START}(make|have|let|get) (\w+ ){{1,4}}(smile|laugh|cry|frown|wave|jump|sit|stand|run"
+        r"|walk|look (at|up|down|to)|raise|lift|open|close|sleep|lie|yawn|dance|kneel)(ing)?\b"
+    ),
+    # A change of "it" or of the whole image may be anything.
+    "attribute": (
+        rf"{_START}(make|change|turn|paint|colou?r|recolou?r|dye|tint|shrink|enlarge|shorten) "
+        r"(?!it\b|(the|this) (whole |entire )?(image|photo|picture|scene))"
+        rf"|{_START}(let|have) the .* (be|have|turn|become)\b|改成|改为|变成|颜色"
+        r"|(?<!it) (should|could) (be|have)\b"
+    ),
+}
+"""Patterns for the instructions that `_INSTRUCTIONS` does not match. The first match wins."""
+
 OTHER = "other"
 
 
@@ -66,9 +121,8 @@ class EditTypes(Operator):
     """Write the type of an edit, its category, and the dataset's own rating of the pair.
 
     The dataset's type name and rating are read from the pair's metadata. Unrecognised types become
-    ``other``. Without a type, the instruction may reveal an edit of the view, style, tone or
-    background, and other rows get null. Balance the categories with
-    ``balance: {by: edit_category, …}``.
+    ``other``. Without a known type, phrases of an English or Chinese instruction decide, and
+    other rows get null. Balance the categories with ``balance: {by: edit_category, …}``.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("metadata", "caption", "error")
@@ -77,7 +131,7 @@ class EditTypes(Operator):
         column("edit_category", pa.string(), "", "Local, Global, View, Text, Style or other"),
         column("given_score", pa.float32(), "0..1", "rating of the pair by its dataset"),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         matches = classify_edits(batch)
@@ -108,9 +162,12 @@ def changes_view(instruction: str) -> bool:
 
 
 def _find_instructed_type(instruction: str) -> str | None:
-    """Return the type of an instruction that changes the whole image, or else None."""
+    """Return the type of an instruction by its phrases, or None if it has no known phrase."""
     for type_, pattern in _INSTRUCTIONS.items():
         if re.search(pattern, instruction, re.IGNORECASE):
+            return type_
+    for type_, pattern in _OTHER_INSTRUCTIONS.items():
+        if re.search(pattern, instruction[:_MAX_CHARS], re.IGNORECASE):
             return type_
     return None
 

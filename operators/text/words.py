@@ -116,3 +116,26 @@ def count_repeated_characters(
             num_characters += int(lengths[max(start, end) : start + n].sum())
             end = start + n
     return num_characters
+
+
+def select_alphanumeric(text: str) -> NDArray[np.uint64]:
+    """Return the code points of a text's letters and digits."""
+    characters = np.frombuffer(text.encode("utf-32-le"), np.uint32)
+    return characters[_character_kinds()[characters] >= _DIGIT].astype(np.uint64)
+
+
+@numba.njit(cache=True)
+def count_looping(characters: NDArray[np.uint64], n: int, min_occurrences: int) -> int:
+    """Count the characters in the later occurrences of the n-grams that occur this often."""
+    firsts = number_ngrams(characters, n)
+    counts = np.zeros(len(firsts), np.int64)
+    for first in firsts:
+        counts[first] += 1
+
+    num_characters = 0
+    end = 0
+    for start, first in enumerate(firsts):
+        if first != start and counts[first] >= min_occurrences:
+            num_characters += start + n - max(start, end)
+            end = start + n
+    return num_characters

@@ -84,14 +84,23 @@ def logo_score(images: Sequence[Pixels]) -> float:
 
     inside = slice(_MARGIN, -_MARGIN)
     images = [resize(rgb, height, width)[inside, inside] for rgb in images]
-    fixed_fractions = [find_fixed_edges(pair).fraction for pair in pairwise(images)]
-    if np.mean(fixed_fractions) > _MAX_FIXED_FRACTION:
+    if is_static(images):
         return 0.0
 
     # The centre stays in place during a zoom, and if the camera follows a subject.
     directions = find_fixed_edges(images).directions
     directions[:, height // 3 : -height // 3, width // 3 : -width // 3] = 0
+    return round(float(measure_densities(directions).max()), 4)
 
+
+def is_static(images: Sequence[Pixels]) -> bool:
+    """Return whether consecutive images share too many edges to distinguish a logo from them."""
+    fixed_fractions = [find_fixed_edges(pair).fraction for pair in pairwise(images)]
+    return bool(np.mean(fixed_fractions) > _MAX_FIXED_FRACTION)
+
+
+def measure_densities(directions: NDArray[np.float32]) -> NDArray[np.float32]:
+    """Return the score of a logo around each pixel [h, w], given `FixedEdges.directions`."""
     # A horizon stays in place during a pan, so a logo needs edges in two directions. As in corner
     # detection, the structure tensor's smaller eigenvalue measures this. The score is twice that.
     dx, dy = directions
@@ -99,5 +108,4 @@ def logo_score(images: Sequence[Pixels]) -> float:
         cv2.blur(product, (_WINDOW, _WINDOW), borderType=cv2.BORDER_CONSTANT)
         for product in (dx * dx, dy * dy, dx * dy)
     )
-    densities = xx + yy - np.hypot(xx - yy, 2 * xy)
-    return round(float(densities.max()), 4)
+    return np.asarray(xx + yy - np.hypot(xx - yy, 2 * xy), np.float32)

@@ -46,6 +46,15 @@ class ConversationRecipe(WebRecipe):
 
     documents: ConversationDocuments = field(default_factory=ConversationDocuments)
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        level = self.tokenize.operator.level if self.tokenize else self.level
+        if level < self.level and self.documents.coordinates != "ignore":
+            raise ConfigError(
+                f"tokenize.operator.level is {level}, but coordinates in pixels refer to the "
+                f"documents of level {self.level}: set documents.level={level}"
+            )
+
     @property
     def document_operator(self) -> WebDocument:
         section = self.documents

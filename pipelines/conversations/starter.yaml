@@ -14,7 +14,7 @@ sources:
 
 scores:
   - name: turns
-    operators: [web_text, web_images]          # They measure the texts and each image.
+    operators: [web_text, loops, web_images]   # They measure the texts and each image.
     pool: {unit_rows: 64, batch_rows: 16}
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   operators:
@@ -28,6 +28,7 @@ decide:
   rules:                           # A sample is rejected by the first rule that it fails.
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: images, keep: "num_images_kept = num_images"}     # The texts need all their images.
+    - {name: repetition, keep: "loop_fraction < 0.4"}
     - {name: duplicate, keep: "NOT exact_duplicate"}
 
 documents: {level: 256}            # Conversations with smaller images are exported, but not packed.

@@ -75,6 +75,7 @@ def document_phase(recipe: EditDocumentSettings, curated: Curated) -> Phase:
                 settings.max_cropped,
                 recipe.image_sizes,
                 settings.coordinates,
+                crop=settings.crop,
             ),
         ),
         pool=settings.pool,

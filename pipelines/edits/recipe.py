@@ -10,6 +10,7 @@ from nextscale.operators.edits.decoded_pair import DecodedPair
 from nextscale.operators.edits.edit_types import EditTypes
 from nextscale.operators.edits.pair_changes import PairChanges
 from nextscale.operators.edits.pair_probe import PairProbe
+from nextscale.operators.edits.shared_mark import Margins
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, needs_all_images, with_decoder
@@ -49,6 +50,9 @@ class EditDocuments(LevelDocuments):
     instruction: str = ""
     # Unit of the box and point coordinates in the instructions. They are adjusted to the crop.
     coordinates: Unit = "auto"
+    # The margins to remove from all images of a source, by its name, such as
+    # {magicbrush: {bottom: 0.03}}. `nextscale init` sets them if it finds the mark of an editor.
+    crop: dict[str, Margins] = field(default_factory=dict, hash=False)
     pool: Pool = field(default_factory=edit_pool)
 
 
@@ -74,6 +78,16 @@ class PairRecipe(Recipe):
     documents: EditDocuments = field(default_factory=EditDocuments)
     # Generates the outputs of the sources whose `columns` have `generated: true`.
     generate: GenerateOutputs | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        names = [source.name for source in self.sources]
+        for name in self.documents.crop:
+            if name not in names:
+                raise ConfigError(
+                    f"documents.crop names `{name}`, which is not a source: choose from "
+                    f"{', '.join(names)}"
+                )
 
     def _check_generate(self) -> None:
         sources = [source for source in self.sources if has_generated_outputs(source)]

@@ -10,6 +10,11 @@ sources:
     kind: jsonl                    # Choose folder, webdataset, parquet, jsonl, csv or list.
     path: my/texts                 # Rows need `text`, or `messages`, or `prompt` and `response`.
 
+scores:
+  - name: heuristics
+    operators: [language, minhash, loops]
+    pool: {unit_rows: 4096, batch_rows: 256}
+
 duplicates: {near_text: {threshold: 0.8}}                      # Finds similar and identical texts.
 
 decide:
@@ -17,7 +22,8 @@ decide:
     - {name: english, keep: "language = 'en' AND language_score > 0.5"}
     # For languages without spaces, such as Chinese, count `num_chars` instead of words.
     - {name: words, keep: "num_words BETWEEN 50 AND 100000"}   # This and the next follow Gopher.
-    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
+    - name: repetition
+      keep: repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2 AND loop_fraction < 0.4
     - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 documents: {loss_on: all}          # With `responses`, the questions get no loss.

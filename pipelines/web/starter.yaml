@@ -16,6 +16,7 @@ scores:
   - name: pages
     operators:
       - web_text
+      - loops
       - {use: web_images, min_side: 150, max_ratio: 2.0, min_clarity: 0.3}   # Selects the images.
     pool: {unit_rows: 64, batch_rows: 16}
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
@@ -33,6 +34,7 @@ decide:
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: images, keep: "num_images_kept BETWEEN 1 AND 30"}
     - {name: words, keep: "num_words BETWEEN 20 AND 20000"}
+    - {name: repetition, keep: "loop_fraction < 0.4"}
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
     - {name: duplicate, keep: "NOT exact_duplicate AND near_text_duplicate IS NOT true"}
 

@@ -24,6 +24,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.source import Modality, all_modalities, find_modality
 from nextscale.tools.init.caption_count import CaptionCount, add_counts
+from nextscale.tools.init.edit_marks import add_mark_crops
 from nextscale.tools.init.init_sources import (
     NewSource,
     check_paths,
@@ -187,6 +188,8 @@ def create_recipe(
     with suppress(ConfigError):  # `check` reports it below.
         key_notes = add_key_suggestions(output)
         notes += _label_notes(sources, lambda source: key_notes.get(source.name, ()))
+        mark_notes = add_mark_crops(output)
+        notes += _label_notes(sources, lambda source: mark_notes.get(source.name, ()))
     notes += _label_notes(sources, lambda source: source.proof)
     listed = ", ".join(f"{source.path} ({source.layout.settings['kind']})" for source in sources)
     notes.append(f"{output}: a recipe for {listed}")
@@ -535,29 +538,25 @@ def pin_models(text: str) -> str:
 
 
 def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
-    """Uncomment the NSFW classifier and its rule in a recipe's YAML text, if the model exists.
+    """Uncomment the NSFW classifier and its rule in a recipe's YAML text, unless it is offline.
 
-    Returns the new text and a note for the user, which is a warning if the filter stays off.
+    Returns the new text and a note for the user. Raises ConfigError if the model is not available.
     """
 
     def uncomment(lines: re.Match[str]) -> str:
         return re.sub(r"(?m)^( +)# ", r"\1", lines[0])
 
     if is_offline:
-        problem = "--offline has no model for it"
-    elif not has_extra("models"):
-        problem = "the extra `models` is not installed"
-    else:
-        safety_lines = "".join(SAFETY.findall(text))
-        [model] = re.findall(r"# +model: (\S+)", safety_lines)
-        try:
-            # Pin the model to its current revision. This fails if it is not available.
-            text = text.replace(model, find_checkpoint(model).identity)
-        except ConfigError as error:
-            problem = str(error)
-        else:
-            text = SAFETY.sub(uncomment, text)
-            return text, (
-                f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
-            )
-    return text, (f"warning: {NO_SAFETY}. They are off because: {problem}")
+        return text, f"warning: {NO_SAFETY}. They are off because: --offline has no model for it"
+
+    [model] = re.findall(r"# +model: (\S+)", "".join(SAFETY.findall(text)))
+    try:
+        require_extras("models")
+        text = text.replace(model, find_checkpoint(model).identity)  # This pins its revision.
+    except ConfigError as error:
+        raise ConfigError(
+            f"images from the web need {model} against unsafe images, but {error}. For a recipe "
+            "without this rule, add --offline"
+        ) from None
+    note = f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
+    return SAFETY.sub(uncomment, text), note

@@ -12,13 +12,19 @@ sources:
     path: workspace/MegaMath
     exclude: [megamath-code]
 
+scores:
+  - {name: heuristics, operators: [language, minhash], pool: {unit_rows: 4096, batch_rows: 256}}
+  - {name: loops, operators: [loops], pool: {unit_rows: 4096, batch_rows: 256}}
+
 duplicates: {near_text: {threshold: 0.8}}                 # Finds similar and identical texts.
 
 decide:
   rules:                       # The thresholds are from Gopher (arXiv 2112.11446).
     - {name: words, keep: "num_words BETWEEN 50 AND 100000 OR source = 'megamath'"}
     - name: repetition         # MegaMath is already filtered, and formulas repeat their symbols.
-      keep: repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2 OR source = 'megamath'
+      keep: >-
+        repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2 AND loop_fraction < 0.4
+        OR source = 'megamath'
     - {name: duplicate, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001

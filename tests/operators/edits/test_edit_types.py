@@ -46,13 +46,34 @@ def test_instructions_reveal_edits_of_the_whole_image():
         "Turn it into an oil painting.": "Style",
         "Make the photo brighter.": "Global",
         # These local edits only contain words that resemble edits of the whole image.
-        "Add a camera next to the traffic light.": None,
-        "Remove the painting.": None,
-        "Change her hair style.": None,
-        "Remove the rear view mirror.": None,
+        "Add a camera next to the traffic light.": "Local",
+        "Remove the painting.": "Local",
+        "Change her hair style.": "Local",
+        "Remove the rear view mirror.": "Local",
     }
     batch = pa.table({"metadata": pa.nulls(len(categories)), "caption": list(categories)})
     assert [category for _, category in classify_edits(batch)] == list(categories.values())
+
+
+@pytest.mark.parametrize(
+    ("instruction", "expected"),
+    [
+        ("Add a cup of coffee.", "add"),
+        ("let there be a dog standing nearby", "add"),
+        ("Could you please get rid of the boats?", "remove"),
+        ("删除左边的树", "remove"),
+        ("Turn the juice into soda.", "replace"),
+        ("Change the color of the door to a dark red.", "attribute"),
+        ("Make the woman smile.", "motion"),
+        ("Have the sign say OPEN.", "text"),
+        ("Make it winter.", "tone"),
+        ("Make it better.", None),
+        ("A photograph of a harbour.", None),
+    ],
+)
+def test_an_instruction_gives_its_type_if_the_source_has_none(instruction, expected):
+    [(type_, _)] = classify_edits(pa.table({"metadata": pa.nulls(1), "caption": [instruction]}))
+    assert type_ == expected
 
 
 def test_the_type_and_the_given_score_are_read_from_the_metadata():

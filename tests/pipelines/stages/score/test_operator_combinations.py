@@ -39,9 +39,9 @@ OPERATORS = {
         *("clip_hash", "logo", "subtitles", "moving_area", "motion"),
     ],
     "pair": [*IMAGE, "compression", "pair_changes", "edit_types", "edit_similarity"],
-    "text": ["language", "minhash"],
-    "web": ["web_text", "web_images"],
-    "conversation": ["web_text", "web_images"],
+    "text": ["language", "minhash", "loops"],
+    "web": ["web_text", "loops", "web_images"],
+    "conversation": ["web_text", "loops", "web_images"],
 }
 # They need an earlier group or files of references: see tests/pipelines/stages/score/stored.
 WITH_OTHER_INPUTS = "learned reference_images reference_texts inner_embeddings".split()
