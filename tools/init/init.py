@@ -540,7 +540,7 @@ def pin_models(text: str) -> str:
 def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
     """Uncomment the NSFW classifier and its rule in a recipe's YAML text, unless it is offline.
 
-    Returns the new text and a note for the user. Raises ConfigError if the model is not available.
+    Returns the new text and a note. The rule stays on without its model, so that a run stops.
     """
 
     def uncomment(lines: re.Match[str]) -> str:
@@ -550,13 +550,13 @@ def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
         return text, f"warning: {NO_SAFETY}. They are off because: --offline has no model for it"
 
     [model] = re.findall(r"# +model: (\S+)", "".join(SAFETY.findall(text)))
+    text = SAFETY.sub(uncomment, text)
     try:
         require_extras("models")
         text = text.replace(model, find_checkpoint(model).identity)  # This pins its revision.
     except ConfigError as error:
-        raise ConfigError(
-            f"images from the web need {model} against unsafe images, but {error}. For a recipe "
-            "without this rule, add --offline"
-        ) from None
-    note = f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
-    return SAFETY.sub(uncomment, text), note
+        return text, (
+            f"warning: a run stops until the rule `unsafe` has its model, or until you remove this "
+            f"rule and the score group `safety`: {error}"
+        )
+    return text, f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"

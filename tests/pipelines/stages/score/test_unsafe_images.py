@@ -74,17 +74,18 @@ def test_init_adds_the_rule_for_urls_and_pages(media, name, has_rule, monkeypatc
     assert (note == init.NO_SAFETY) != has_rule
 
 
-def test_init_stops_without_the_model_unless_it_is_offline(monkeypatch):
+def test_only_offline_leaves_the_rule_out_if_the_model_is_not_available(monkeypatch):
     def refuse(name):
         raise ConfigError(f"cannot download the model {name}")
 
     monkeypatch.setattr(init, "find_checkpoint", refuse)
     write_table("web", ["http://a.org/1.jpg"])
-    with pytest.raises(ConfigError, match=f"cannot download the model {MODEL}.* add --offline"):
-        init.create_recipe("web", "rows.parquet")
-    assert not Path("web.yaml").exists()
+    monkeypatch.setattr(init, "check", lambda *args, **options: None)
+    path, [warning, *_] = init.create_recipe("web", "rows.parquet")
+    assert re.fullmatch(f"warning: a run stops.*cannot download the model {MODEL}", warning)
+    assert "unsafe" in [rule.name for rule in nextscale.load_recipe(path).decide.rules]
 
-    path, notes = init.create_recipe("web", "rows.parquet", offline=True)
+    path, notes = init.create_recipe("web", "rows.parquet", "offline.yaml", offline=True)
     assert any(note.startswith("warning: no rule rejects unsafe") for note in notes)
     assert [group.name for group in nextscale.load_recipe(path).scores] == ["pages"]
 

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.text.loops import Loops, loop_fraction
+from nextscale.operators.web.loops import Loops, loop_fraction
 
 SENTENCE = "The committee agreed that the old bridge should be painted before the festival. "
 PROSE = " ".join(f"{number**3} of them came by line {number}." for number in range(60))

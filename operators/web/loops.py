@@ -1,4 +1,4 @@
-"""Find texts that loop, in any script.
+"""Find texts, chats and pages that loop, in any script.
 
 Gopher's measures count words, so they miss loops in languages without spaces. They also count a
 passage that only occurs twice, as in a chat whose answer quotes its question.
