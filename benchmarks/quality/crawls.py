@@ -20,6 +20,7 @@ import pandas as pd
 import nextscale
 from benchmarks.quality.checkouts import PublicFile
 from benchmarks.quality.results import Result, count
+from nextscale.tools.init.yaml_text import remove_entries
 
 LABELS = Path(__file__).with_suffix(".csv")
 SIMILAR_FRACTION = 0.3  # DataComp's best filter by similarity keeps this fraction.
@@ -59,6 +60,10 @@ def curate(checkouts: Path, folder: Path, pairs: Sequence[Pair]) -> pd.DataFrame
     recipe = folder / "crawl.yaml"
     recipe.unlink(missing_ok=True)
     nextscale.init("images", folder / "pairs", output=recipe, captions=False, crawl=True)
+    # The labels do not cover unsafe images, and their classifier needs seconds for each.
+    text = recipe.read_text(encoding="utf-8")
+    text = remove_entries(text, "scores.safety", "decide.rules.unsafe")
+    recipe.write_text(text, encoding="utf-8")
     # DataComp's filter needs the similarity of all pairs, also of the small ones.
     dataset = nextscale.open(recipe, {"scores.models.gate": None})
     dataset.curate()

@@ -72,8 +72,9 @@ class PairDocument(Operator):
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
         build = with_export_check(self, type(self)._document)
-        sources = batch["source"].to_pylist() if self.crop else [None] * len(batch)
-        rows = zip(batch["turns"], map(self.crop.get, sources), strict=True)
+        sources = batch["source"].to_pylist() if self.crop else [""] * len(batch)
+        margins = [self.crop.get(source) for source in sources]
+        rows = zip(batch["turns"], margins, strict=True)
         documents = compute_rows(errors, "documents", rows, lambda row: build(*row))
         sample_ids = []
         for turns in batch["turns"]:

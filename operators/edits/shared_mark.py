@@ -131,7 +131,8 @@ def _measure_depths(is_marked: Mask) -> dict[str, float]:
     """Return the margins that remove each mark at the side to which it is nearest."""
     _, labels = cv2.connectedComponents(_grow(is_marked, _MAX_GAP).astype(np.uint8))
     marks = []
-    for label in np.flatnonzero(np.bincount(labels[is_marked]) >= _MIN_PIXELS):
+    sizes = np.bincount(labels[is_marked].astype(np.int64))
+    for label in np.flatnonzero(sizes >= _MIN_PIXELS):
         rows, columns = np.nonzero(is_marked & (labels == label))
         reach = {
             "bottom": _SIDE - rows.min(),
