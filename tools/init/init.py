@@ -22,6 +22,7 @@ from nextscale.infra.user_errors import has_extra, require_extras
 from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.modalities.images import DOWNLOAD_URL
 from nextscale.pipelines.sources.source import Modality, all_modalities, find_modality
 from nextscale.tools.init.caption_count import CaptionCount, add_counts
 from nextscale.tools.init.edit_marks import add_mark_crops
@@ -307,7 +308,7 @@ def _adapt_to_crawl(
         if field
     ]
     if any(source.needs_downloads for source in sources):
-        urls.append("key")
+        urls += [f"metadata ->> '{DOWNLOAD_URL}'", "key"]
     url_sql = f"coalesce({', '.join(urls)})" if len(urls) > 1 else "".join(urls)
     options = replace(options, is_crawl=True, url_sql=url_sql)
 
@@ -414,9 +415,6 @@ def add_key_suggestions(recipe: Path) -> dict[str, list[str]]:
     """
     sources = load_recipe(str(recipe)).sources
     text = recipe.read_text(encoding="utf-8")
-    if re.search(r"\bkey\)?, ''\)", text):  # The rule `stock_agency` reads the URLs in the keys.
-        return {}
-
     notes = {}
     for source in sources:
         column = suggest_key_column(source)

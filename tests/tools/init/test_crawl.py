@@ -84,9 +84,9 @@ def test_the_rule_for_agencies_reads_the_urls_of_a_table_of_downloads(monkeypatc
     )
     recipe, notes = create()
     assert "the images are URLs" in notes
-    assert "key_column" not in notes  # It would take the URLs away from the rule.
+    assert "uncomment `key_column`" in notes
     [rule] = [rule for rule in recipe.decide.rules if rule.name == "stock_agency"]
-    assert "coalesce(key, '')" in rule.keep
+    assert "coalesce(metadata ->> 'download_url', key)" in rule.keep
 
 
 @pytest.mark.parametrize(("crawl", "engine"), [(False, "transformers"), (True, "given")])
