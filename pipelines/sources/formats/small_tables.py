@@ -20,7 +20,12 @@ from nextscale.infra.plain_text import unescape_cell
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.text import decode_file, read_text
 from nextscale.pipelines.sources.compressed import SourceStorage, compression_of
-from nextscale.pipelines.sources.formats.text_tables import MAX_TITLE_LINES, TextRow, read_rows
+from nextscale.pipelines.sources.formats.text_tables import (
+    MAX_TITLE_LINES,
+    QUOTES_ADVICE,
+    TextRow,
+    read_rows,
+)
 
 _TYPES = (pa.int64(), pa.float64(), pa.bool_(), pa.date32(), pa.timestamp("us"))
 _ZONED_TIME = pa.timestamp("us", "UTC")
@@ -44,9 +49,11 @@ def split_rows(text: str, place: str, delimiter: str = "", header_line: int = 1)
     """Return the rows for a `SmallTable`. Raises ConfigError, which starts with ``place``."""
     rows = []
     lines = io.StringIO(text, newline="")
-    for row in read_rows(lines, delimiter, header_line=header_line, quotes="double"):
+    for row in read_rows(lines, delimiter, header_line=header_line):
         if row.problem:
-            raise ConfigError(f"{place}: {row.problem}")
+            # A small table has no settings.
+            problem = row.problem.replace(QUOTES_ADVICE, "remove these quotes, or save it as CSV")
+            raise ConfigError(f"{place}: {problem}")
         cells = [unescape_cell(cell) for cell in row.cells]
         while cells and not cells[-1].strip():  # Spreadsheets save all columns that were ever used.
             cells.pop()
@@ -76,7 +83,8 @@ def _with_header(rows: list[TextRow], place: str) -> SmallTable:
         if len(row.cells) > len(header):
             raise ConfigError(
                 f"{place}: line {row.line} has {len(row.cells)} cells, but the header has "
-                f"{len(header)}: put double quotes around a text that contains commas"
+                f"{len(header)}: put double quotes around a text that contains commas, and "
+                "remove any title above the header"
             )
         row.cells.extend([""] * (len(header) - len(row.cells)))
     return SmallTable(header, rows[1:])

@@ -16,6 +16,7 @@ from nextscale.infra.global_settings import SharedSettings
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 
 DELIMITERS = ",;\t|"
+QUOTES_ADVICE = "add `quotes: double` or `quotes: none`"
 MAX_TITLE_LINES = 10  # `guess_header_line` searches this many lines.
 _MAX_NAME_WORDS = 4  # A longer cell is not the name of a column.
 _BATCH_CHARS = 1 << 16
@@ -245,7 +246,7 @@ class _Parser:
     def _skip_ambiguous_row(self, number: int) -> TextRow:
         problem = (
             f"lines {self._last.line + 1} to {number} are one row if the table has quoted cells, "
-            "and otherwise several: add `quotes: double` or `quotes: none`"
+            f"and otherwise several: {QUOTES_ADVICE}"
         )
         return TextRow(number, self._last.end + self._row_chars, [], problem)
 

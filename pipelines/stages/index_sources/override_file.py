@@ -6,6 +6,7 @@ from typing import NamedTuple
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.text import decode_file
+from nextscale.pipelines.sources.formats.metadata import MISSING_MARKS
 from nextscale.pipelines.sources.formats.small_tables import SmallTable, find_table, split_rows
 from nextscale.pipelines.sources.formats.text_tables import DELIMITERS, TextRow
 from nextscale.pipelines.stages.settings import IndexSettings
@@ -79,7 +80,7 @@ def _parse_line(recipe: IndexSettings, number: int, cells: list[str]) -> Line:
             "`KEY,keep,CAPTION`, with double quotes around a text that contains commas. Other "
             "columns need a header, such as `sample,decision,caption,remarks`"
         )
-    caption = cells[2] if len(cells) == 3 else ""
+    caption = cells[2] if len(cells) == 3 and cells[2] not in MISSING_MARKS else ""
     if _DELIMITER.search(caption.partition("\n")[2]):
         raise ConfigError(f"{place}: the caption of {cells[0]} has other rows: close its quote")
     if caption:

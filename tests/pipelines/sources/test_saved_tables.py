@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.sources.formats.metadata import read_sidecar
 from nextscale.pipelines.sources.formats.small_tables import read_user_table
 from nextscale.pipelines.sources.listing import list_source
 from nextscale.pipelines.sources.selection import warn_once
@@ -279,6 +280,19 @@ def test_an_image_that_is_a_pointer_of_git_lfs_fails_alone():
     ]
 
 
+def test_a_later_caption_file_that_is_a_pointer_of_git_lfs_is_no_caption():
+    source = Source(name="data", kind="folder", path=".", caption_lines="together")
+    note = read_sidecar(source, "b.txt", b"version https://git-lfs.github.com/spec/v1\nsize 9\n")
+    assert note.caption is None
+    assert "git lfs pull" in note.problem
+
+
+def test_stray_quotes_in_a_table_of_ids_do_not_swallow_a_row():
+    Path("t.tsv").write_text('note\tkey\n"urgent\t0.jpg\nscreen 55"\t2.jpg\n')
+    with pytest.raises(ConfigError, match=r"lines 2 to 3 are one row .* save it as CSV"):
+        read_ids("t.tsv")
+
+
 def test_the_advice_for_a_corpus_in_one_file_works():
     Path("data/corpus.txt").write_text("".join(f"This is text {n}.\n" for n in range(20)))
     assert "set `kind: list` and `column_names: [text]`" in curate(media="text")
@@ -290,7 +304,7 @@ def test_the_columns_of_overrides_are_found_by_name():
     for number, name in enumerate("abc"):
         save_image(f"data/{name}.png", number, caption="Colours")
     rows = ["remarks,Caption,decision,key", '"blurred, dark",,drop,a.png', ",A boat,keep,b.png"]
-    Path("overrides.csv").write_text("\n".join(rows))
+    Path("overrides.csv").write_text("\n".join([*rows, '"",NA,"keep","c.png"']))
     curate(overrides="overrides.csv")
     assert select(CAPTIONS) == [("b.png", "A boat"), ("c.png", "Colours")]
 
