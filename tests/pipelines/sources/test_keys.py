@@ -67,7 +67,8 @@ def test_rows_that_move_keep_their_ids_labels_and_results(layout):
     recipe = make_recipe(media, PAIRS if media == "pair" else {"kind": suffix})
     rows = [content(number) | {"name": number} for number in range(5)]
     write_table(f"a.{suffix}", rows)
-    assert count_computed(recipe)["scores"] == 5
+    num_groups = 2 if media in ("web", "conversation", "pair") else 1  # They get `image_hashes`.
+    assert count_computed(recipe)["scores"] == 5 * num_groups
     ids = ids_by_name(recipe)
     save_labels(recipe.storage, "d", "bad", {ids[3]: True})
 
