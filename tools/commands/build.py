@@ -436,6 +436,11 @@ def export(
                 f"{written.num_left_out:,} more pass the rules, but have no document: see "
                 f"`nextscale stats`{advice}"
             )
+        if written.num_masked:
+            echo(
+                f"{written.num_masked:,} more are left out, because other trainers would learn "
+                "their answers without loss, such as those with `weight: 0`"
+            )
         echo(f"{written.path}/README.md describes them")
 
 

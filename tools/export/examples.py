@@ -34,7 +34,7 @@ from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 from nextscale.pipelines.sources.look_up import CREDIT_KEYS, LICENCE_KEYS
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.build_documents.images import ScoredFilesInput
-from nextscale.tools.export.messages import MESSAGES, to_messages
+from nextscale.tools.export.messages import MESSAGES, has_masked_answer, to_messages
 
 ALL_FIELDS = ("all",)
 # These metadata fields are needed to credit authors. Other fields may reveal names or locations.
@@ -43,6 +43,7 @@ DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url
 PRIVATE_KEY = re.compile(r":/|(^|\s)/")
 USES_TYPE = np.int16
 VALIDATION_USES = -1
+CONVERSATION = "conversation"  # The task of a conversation's document.
 _READ_ROWS = 64  # The number of documents that are in memory at a time.
 
 _SIZE = [("width", pa.int32()), ("height", pa.int32())]
@@ -117,6 +118,7 @@ class Example(NamedTuple):
     files: list[bytes]  # The encoded media in document order, so an edit's inputs come first.
     split: str  # Either "train" or "validation".
     repeats: int
+    is_masked: bool = False  # Whether it is a conversation in which an answer has no loss.
 
 
 def row_schema(example: str, scores: Iterable[pa.Field]) -> pa.Schema:
@@ -164,6 +166,7 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
                 files=files,
                 split=sample["split"],
                 repeats=sample["repeats"],
+                is_masked=document["task"] == CONVERSATION and has_masked_answer(segments),
             )
 
 
@@ -300,7 +303,7 @@ def _content(example: str, task: str, segments: list[Row]) -> Row:
     ``example`` is the kind of exported example, such as "messages" or "clip".
     """
     if example == "messages":
-        return {"messages": to_messages(segments, is_conversation=task == "conversation")}
+        return {"messages": to_messages(segments, is_conversation=task == CONVERSATION)}
 
     texts = [segment for segment in segments if segment["kind"] == "text"]
     images = [segment for segment in segments if segment["kind"] == "image"]

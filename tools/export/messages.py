@@ -29,10 +29,9 @@ def to_messages(segments: Sequence[dict[str, Any]], *, is_conversation: bool) ->
     """
 
     def role_of(segment: dict[str, Any]) -> str:
-        is_image = segment["kind"] == "image"
         if is_conversation:
-            return str(SPEAKERS[segment["role"]] if is_image else segment["role"])
-        return "user" if is_image else "assistant"
+            return _speaker_of(segment)
+        return "user" if segment["kind"] == "image" else "assistant"
 
     messages: list[Message] = []
     previous_role = None
@@ -57,6 +56,16 @@ def to_messages(segments: Sequence[dict[str, Any]], *, is_conversation: bool) ->
         if messages[-1]["role"] != "assistant":
             messages.append({"role": "assistant"} | empty)
     return messages
+
+
+def has_masked_answer(segments: Sequence[dict[str, Any]]) -> bool:
+    """Return whether the assistant has a text or an image without loss in a conversation."""
+    return any(_speaker_of(segment) == "assistant" and not segment["loss"] for segment in segments)
+
+
+def _speaker_of(segment: dict[str, Any]) -> str:
+    """Return the role of the message to which a segment of a conversation belongs."""
+    return str(SPEAKERS[segment["role"]] if segment["kind"] == "image" else segment["role"])
 
 
 def escape_placeholders(messages: Sequence[Message]) -> list[Message]:

@@ -8,7 +8,7 @@
 The hash covers everything that the shard is made from, so only changed shards are written again.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -23,9 +23,10 @@ from nextscale.pipelines.withdraw.export_files import (
     shard_of_file,
     shard_of_list,
 )
-from nextscale.tools.export.examples import ExportJob, Inputs, Settings, read_examples
+from nextscale.tools.export.examples import Example, ExportJob, Inputs, Settings, read_examples
 from nextscale.tools.export.formats import WRITERS, ExportedRow, Shard
 
+_NUM_MASKED = b"num_masked"  # In a list's metadata, this counts the conversations left out.
 _ENTRIES = pa.schema(
     [
         (name, pa.list_(pa.string()) if name == "files" else pa.string())
@@ -46,12 +47,33 @@ def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> 
             export, inputs.settings, inputs.schema, job.number, may_have_null_columns, job.names
         )
         write_shard = WRITERS[inputs.settings.format]
-        entries = write_shard(shard, read_examples(inputs, job))
+        masked_ids: list[str] = []
+        entries = write_shard(shard, _skip_masked(read_examples(inputs, job), masked_ids))
         listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
+        if masked_ids:
+            listed = listed.replace_schema_metadata({_NUM_MASKED: str(len(masked_ids))})
         if job.names:
             _save_hashes(inputs.storage, export, listed)
         export.write_rows(f"{LISTS}/{job.list_name}", listed)
     return len(jobs)
+
+
+def _skip_masked(examples: Iterable[Example], masked_ids: list[str]) -> Iterator[Example]:
+    """Yield the examples without masked answers, and append the others' ids to ``masked_ids``."""
+    for example in examples:
+        # TRL and LLaMA-Factory ignore a message's weight, and would learn a wrong answer.
+        if example.is_masked:
+            masked_ids.append(example.doc_id)
+        else:
+            yield example
+
+
+def count_masked(export: Storage, settings: Settings, list_names: Iterable[str]) -> int:
+    """Return how many conversations the shards lack because one of their answers has no loss."""
+    if settings.example != "messages":
+        return 0
+    schemas = (export.read_table(f"{LISTS}/{name}", ["split"]).schema for name in list_names)
+    return sum(int((schema.metadata or {}).get(_NUM_MASKED, 0)) for schema in schemas)
 
 
 def _save_hashes(storage: Storage, export: Storage, listed: pa.Table) -> None:

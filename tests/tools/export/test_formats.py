@@ -245,12 +245,11 @@ def chats(data_folder):
     turns = [
         ("system", "Be brief."),
         ("user", "<image>Compare it with this one:<image>Where is the spot?"),
-        ("assistant", "A wrong answer."),
+        ("assistant", "On the left."),
         ("user", "Try again."),
         ("assistant", BOX),
     ]
     messages = [{"role": role, "content": text} for role, text in turns]
-    messages[2]["weight"] = 0
     write_lines(
         [{"messages": messages, "images": [save(n, (1200, 400)) for n in ("a.png", "b.png")]}]
     )
@@ -285,6 +284,30 @@ def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_pa
     # A Parquet export can also be imported again.
     parquet_source = as_init_reads(recipe, "parquet")
     assert documents(curate("c", parquet_source, **sections)) == documents(recipe)
+
+
+@pytest.mark.parametrize("options", [[], ["--format", "parquet", "--images", "level"]])
+def test_a_conversation_with_an_answer_without_loss_is_left_out(options, chats, curate, capsys):
+    messages, sections = chats
+    [row] = read_lines("data/rows.jsonl")
+    wrong = {"role": "assistant", "content": "A wrong answer.", "weight": 0}
+    masked = row | {"messages": [*messages[:2], wrong, *messages[3:]]}
+    # A question never has loss, so its weight changes nothing.
+    row["messages"][3]["weight"] = 0
+
+    for rows, num_exported in ([masked], 0), ([masked, row], 1):
+        write_lines(rows)
+        curate("a", {"kind": "jsonl"}, **sections)
+        for _ in range(2):  # The second export writes no shard, and still has the count.
+            assert main(["export", "a.yaml", "--output", "out", *options]) == 0
+            printed = capsys.readouterr().out
+            assert f"{num_exported} examples for training" in printed
+            assert "1 more are left out" in printed
+
+    [path] = [*Path("out").glob("train.jsonl"), *Path("out/data").glob("*.parquet")]
+    exported = str(pq.read_table(path).to_pylist() if options else read_lines(path))
+    assert "On the left." in exported
+    assert "A wrong answer." not in exported
 
 
 def test_images_load_after_many_conversations_without_any(chats, curate, tmp_path):
