@@ -6,6 +6,7 @@ through one macro, so the views can be saved in a database file, next to those o
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -18,10 +19,11 @@ import pyarrow.parquet as pq
 from nextscale.infra.schema import digest
 from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import View, file_pattern, literal, quote
+from nextscale.infra.sql.view_columns import split_level
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import link_current_parts
 from nextscale.infra.tables.names import TAGS, Tables, parse_table
-from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.tables.tags import follow_sources, list_tags
 
 CATALOG = "catalog.sql"
@@ -42,9 +44,12 @@ def write_catalog(storage: Storage) -> str:
 
     Returns the path of ``catalog.sql``.
     """
-    for table in catalog.table_paths(storage):
-        if not Tables.OUTCOMES.includes(table):  # Only their view knows which parts are outdated.
-            link_current_parts(storage, table, load_record(storage, table))
+    # Only the view of the outcomes knows which of their parts are outdated.
+    tables = catalog.table_paths(storage, set(Tables) - {Tables.OUTCOMES})
+    records = {table: load_record(storage, table) for table in tables}
+    contested = _find_contested({table: record for table, record in records.items() if record})
+    for table, record in records.items():
+        link_current_parts(storage, table, None if table in contested else record)
 
     for tag in list_tags(storage):
         if follow_sources(storage, tag) or not _names_workspace(storage, tag):
@@ -66,6 +71,29 @@ def write_catalog(storage: Storage) -> str:
         comments = "".join(_comment_statements(storage, views, scores))
     storage.write(CATALOG, (definitions + heading + comments).encode())
     return storage.path(CATALOG)
+
+
+def _find_contested(records: Mapping[str, TableRecord]) -> set[str]:
+    """Return the tables that datasets, or the levels of one dataset, use in different versions.
+
+    The folder of such a table would show the rows of whichever recipe has run last.
+    """
+    settings_in_use = defaultdict(set)
+    for table, record in records.items():
+        if Tables.DECISIONS.includes(table):
+            for input_table, settings in record.inputs.items():
+                settings_in_use[input_table].add(settings)
+    contested = {table for table, settings in settings_in_use.items() if len(settings) > 1}
+
+    for table in filter(Tables.TOKENS.includes, records):
+        dataset, level, _ = split_level(parse_table(table).name)
+        documents = records.get(Tables.DOCUMENTS.of(dataset))
+        if documents is None or not records[table].has_other_settings(documents):
+            continue
+        # At the same level, the tokens are only outdated. Texts have no level.
+        if documents.metadata.get("level") not in (level, None):
+            contested.add(documents.table)
+    return contested
 
 
 def _names_workspace(storage: Storage, tag: str) -> bool:

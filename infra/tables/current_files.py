@@ -18,14 +18,19 @@ from nextscale.infra.tables.records import TableRecord
 _NAME = re.compile(r"current\.[0-9]{5,}\.[0-9a-f]{12}\.parquet")
 NOTICE = "read-this-table-through-catalog.sql.parquet"
 """A text file that replaces the links, so that readers fail with its name instead of wrong rows."""
-_NOTICE_TEXT = b"This folder cannot be read as a table. Use the views of WORKSPACE/catalog.sql.\n"
+_NOTICE_TEXT = (
+    b"This folder cannot be read as a table. Use the views of WORKSPACE/catalog.sql.\n"
+    b"If recipes with different settings share the table, use the view `results`, or else\n"
+    b"`nextscale sql RECIPE`.\n"
+)
 
 
 def link_current_parts(storage: Storage, table: str, record: TableRecord | None) -> None:
     """Make the links in a table's folder point to the parts of its current version.
 
     A store without symbolic links gets `NOTICE` instead, because copies would double its size.
-    ``record`` is None for a hidden or incomplete table, which then also gets it.
+    ``record`` is None for a hidden or incomplete table, and for one that has no single current
+    version because recipes share it. Such a table also gets the notice.
     """
     parts = record.parts if record else ()
     targets_by_link = {}

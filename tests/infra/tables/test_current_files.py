@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import duckdb
@@ -89,3 +90,45 @@ def test_duckdb_and_pandas_read_a_moved_workspace(tmp_path: Path) -> None:
     assert duckdb.sql(f"SELECT value FROM '{table}/*.parquet'").fetchall() == [(0,), (2,)]
     assert duckdb.sql(f"SELECT value FROM read_parquet('{table}')").fetchall() == [(0,), (2,)]
     assert pd.read_parquet(table)["value"].tolist() == [0, 2]
+
+
+def test_a_table_that_datasets_use_in_different_versions_cannot_be_read(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+
+    def run(dataset: str, value: int) -> None:
+        """Write the shared table with the setting ``value``, and decisions that have read it."""
+        shared = replace(write_version(storage, value), row_spec=str(value))
+        save_record(storage, shared)
+        inputs = {shared.table: shared.settings}
+        save_record(storage, TableRecord(f"decisions/{dataset}", "", "", "", (), inputs=inputs))
+        write_catalog(storage)
+
+    # Neither a changed setting nor a second dataset with the same setting is a conflict.
+    for dataset, value in ("a", 1), ("a", 2), ("b", 2):
+        run(dataset, value)
+        assert shown(storage) == [0, value]
+
+    run("b", 3)
+    with pytest.raises(pa.ArrowInvalid, match=NOTICE):
+        pd.read_parquet(storage.path("labels/d"))
+
+    run("a", 3)
+    assert shown(storage) == [0, 3]
+
+
+def test_documents_with_several_levels_cannot_be_read(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    documents = write_version(storage, 1, "documents/d")
+    for level in 128, 256:
+        tokens = write_version(storage, 1, f"tokens/d-{level}")
+        save_record(storage, replace(tokens, inputs={documents.table: documents.settings}))
+    # Both levels use the same documents.
+    save_record(storage, replace(documents, metadata={"level": 256}))
+    write_catalog(storage)
+    assert shown(storage, "documents/d") == [0, 1]
+
+    save_record(storage, replace(documents, row_spec="512", metadata={"level": 512}))
+    write_catalog(storage)
+    with pytest.raises(pa.ArrowInvalid, match=NOTICE):
+        pd.read_parquet(storage.path("documents/d"))
+    assert shown(storage, "tokens/d-256") == [0, 1]
