@@ -12,6 +12,7 @@ from nextscale.infra.schema import (
     ERROR,
     SAMPLES,
     SOURCE_TEXT_SCORES,
+    SOURCE_TEXTS,
     column,
     unit_and_meaning,
 )
@@ -171,7 +172,7 @@ def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
     source_indices = [part.place.part for part in parts]
     dataset_indices = [part.place.index for part in parts]
     first = parts[0]
-    columns = [f"s.{name}" for name in SAMPLE_COLUMNS]
+    columns = [f"s.{name}" for name in (*SAMPLE_COLUMNS, SOURCE_TEXTS)]
     errors = ["s.error"]
     tables = f"{_scan_sql(storage, first.place.samples, source_indices)} AS s"
 

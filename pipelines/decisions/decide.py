@@ -46,6 +46,7 @@ from nextscale.infra.tables.records import (
     load_record,
     row_spec,
 )
+from nextscale.pipelines.decisions import further_captions
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import (
     CONTENT_SQL,
@@ -163,8 +164,9 @@ class Decision(Table):
         """A hash of the dataset's settings and scores, which its selections have too."""
         # Quantiles and caps depend on all rows, so that new rows may change every decision.
         of_inputs = fingerprint(row_spec({"decide": self.config}), self.inputs)
-        spec = self.config.balance_spec
-        return digest(of_inputs, spec) if spec else of_inputs
+        further = further_captions.list_versions(self.config.rules, self.parts)
+        further += filter(None, [self.config.balance_spec])
+        return digest(of_inputs, *further) if further else of_inputs
 
     @cached_property
     def fingerprint(self) -> str:
@@ -290,7 +292,9 @@ def _part_fingerprints(
         quota.append(decision.config.balance_spec)
     if decision.config.balance or decision.selection:
         quota.append(decision.usability)
-    rules_digest = digest(decision.row_spec, json.dumps([read_cuts(con, decision), quota]))
+    cuts = json.dumps([read_cuts(con, decision), quota])
+    versions = further_captions.list_versions(decision.config.rules, parts)
+    rules_digest = digest(decision.row_spec, cuts, *versions)
 
     def used_duplicate_columns(part: ScoredPart) -> list[tuple[str, list[str]]]:
         """Return each of the part's duplicate files with the columns that rules read."""
@@ -465,7 +469,8 @@ def prepare_cuts(
             cuts.append(cut)
             if held is not None and number < len(config.rules):
                 _hold_cut(con, cut, held[rule.name])
-        failures.append(failure_sql(rule, cut))
+        failure = failure_sql(rule, cut)
+        failures.append(further_captions.excuse_sql(failure, rule, config.rules, decision.parts))
 
     if config.balance:
         scan = scan_passed(_stratum_sql(decision), draw_sql(config.balance, CONTENT_SQL))

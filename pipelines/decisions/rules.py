@@ -18,7 +18,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, OVERRIDE, UNCERTAIN_COPY
+from nextscale.infra.schema import FORGOTTEN, LEFT_OUT, OVERRIDE, SOURCE_TEXTS, UNCERTAIN_COPY
 from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.operators.operator import NamedOperator
 from nextscale.pipelines.decisions.values import columns_of, unread_sql, value_sql, walk
@@ -45,6 +45,8 @@ REFERENCE_RULE = "reference_source"
 """The rule with which a recipe rejects the sources that only serve as a `Source.reference`."""
 RULES_GATE = "rules"
 """The `gate` that lets the dataset's own rules select the rows."""
+CAPTION_SCORES = ("caption_similarity", "caption_generality")
+"""The scores that each of an image's captions has in `SOURCE_TEXT_SCORES`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,6 +102,11 @@ class Rule:
         return frozenset().union(*map(columns_of, self.expressions))
 
     @property
+    def judges_caption(self) -> bool:
+        """Whether a validated rule is a condition that each caption of an image may meet or not."""
+        return self.keep is not None and not self.columns.isdisjoint(("caption", *CAPTION_SCORES))
+
+    @property
     def group_sql(self) -> str:
         """SQL for the name of the group in which ``top`` ranks a row."""
         return f"coalesce({value_sql(self.within)}::VARCHAR, '')" if self.within else "''"
@@ -121,10 +128,18 @@ class Rule:
         return f"({self.by}\n) >= {cut_off}{exemption}"
 
 
-def may_keep_sql(rules: Iterable[Rule]) -> str | None:
-    """Return the SQL condition that a sample may be kept despite these rules. None means always."""
-    # The newline ends any SQL comment in the rule.
-    passes = " AND ".join(f"({rule.keep}\n)" for rule in rules)
+def may_keep_sql(rules: Iterable[Rule], *, is_image: bool = False) -> str | None:
+    """Return the SQL condition that a sample may be kept despite these rules. None means always.
+
+    With ``is_image``, one of its further captions may pass instead of the first.
+    """
+    conditions = []
+    for rule in rules:
+        condition = f"({rule.keep}\n)"  # The newline ends any SQL comment in the rule.
+        if is_image and rule.judges_caption:
+            condition = f"({condition} OR len({SOURCE_TEXTS}) > 1)"
+        conditions.append(condition)
+    passes = " AND ".join(conditions)
     return f"({passes}) OR {OVERRIDE} = 'keep'" if passes else None
 
 

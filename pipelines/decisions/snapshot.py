@@ -12,6 +12,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import SOURCE_TEXTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, group_by_source
@@ -65,7 +66,7 @@ class Decided:
 
     def columns(self, con: duckdb.DuckDBPyConnection) -> pa.Schema:
         """Return the columns that rules may use, with their types."""
-        no_rows = con.sql(f"SELECT * EXCLUDE (error) FROM ({self.scores}) LIMIT 0")
+        no_rows = con.sql(f"SELECT * EXCLUDE (error, {SOURCE_TEXTS}) FROM ({self.scores}) LIMIT 0")
         return no_rows.to_arrow_table().schema
 
     def arrivals(self, con: duckdb.DuckDBPyConnection) -> list[Arrivals]:

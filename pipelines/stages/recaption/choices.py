@@ -17,6 +17,7 @@ from nextscale.infra.schema import (
     CAPTION_VARIANT,
     CHOICES,
     CORRECTED,
+    OVERRIDE,
     ROUTED_STYLE,
     SOURCE_TEXT_SCORES,
     SOURCE_TEXTS,
@@ -42,12 +43,17 @@ _JUDGE_CAPTIONS = f"""
         SELECT *, unnest({SOURCE_TEXTS}) AS _text, generate_subscripts({SOURCE_TEXTS}, 1) AS _number
         FROM scored
     ), texts AS (
-        SELECT _number, _text.weight AS _weight, {{values}}
-        FROM listed {{joins}} WHERE _text.weight > 0
+        SELECT _number, _text, {{values}} FROM listed {{joins}}
+    ), judged AS (
+        SELECT sample_id, _number,
+            struct_pack(text := _text.text, weight := _text.weight) AS choice,
+            if(_number = 1, ({{first}}) OR {OVERRIDE} = 'keep', {{conditions}}) IS TRUE AS passes
+        FROM texts
     )
-    SELECT sample_id, list(struct_pack(text := caption, weight := _weight) ORDER BY _number)
-    FROM texts WHERE _number = 1 OR ({{conditions}})
-    GROUP BY sample_id HAVING max(_number) > 1
+    SELECT sample_id,
+        coalesce(list(choice ORDER BY _number) FILTER (passes AND choice.weight > 0), [])
+    FROM judged GROUP BY sample_id
+    HAVING bool_or(if(_number = 1, NOT passes, passes AND choice.weight > 0))
 """
 
 
@@ -75,13 +81,14 @@ class _ChoicesInput(KeptInput):
 class GivenChoicesInput(_ChoicesInput):
     """Kept samples with those captions of their source that pass the rules.
 
-    The decisions have judged each sample with its first caption. A further caption takes its place
-    here, with the fields of its own row and with its own scores. A sample that does not meet
-    ``condition`` has an empty list, so that a model captions it.
+    The decisions keep a sample if one of its captions passes. Each caption is judged here, with the
+    fields of its own row and with its own scores. A sample that does not meet ``condition`` has an
+    empty list, so that a model captions it.
     """
 
     condition: str | None = None  # The validated SQL of `Captions.keep_given_if`.
     text_conditions: tuple[str, ...] = ()  # The validated SQL that each further caption must meet.
+    first_conditions: tuple[str, ...] = ()  # Those that a kept sample's first caption may fail.
     routes: tuple[Style, ...] = ()  # The styles that have a validated condition `when`.
     condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in all three.
     caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
@@ -120,7 +127,7 @@ class GivenChoicesInput(_ChoicesInput):
 
     def _add_scores(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> pa.Table:
         """Return the columns of ``rows`` that conditions may read."""
-        scored = rows.select([*SAMPLE_COLUMNS, SOURCE_TEXTS])
+        scored = rows.select([*SAMPLE_COLUMNS, SOURCE_TEXTS, OVERRIDE])
         for name in self.condition_scores.names:
             values = self.condition_scores.read(storage, dataset_part, name, rows["sample_id"])
             scored = scored.append_column(name, values)
@@ -129,7 +136,7 @@ class GivenChoicesInput(_ChoicesInput):
     def _judge_captions(
         self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table
     ) -> Choices:
-        """Return the captions that pass, for the samples that have more than their first one."""
+        """Return the captions that pass, unless a sample's first caption is the only one."""
         has_several = pc.greater(pc.list_value_length(rows[SOURCE_TEXTS]), 1)
         rows = rows.filter(pc.and_(has_several, rows[CORRECTED].is_null()))
         if not len(rows):
@@ -137,13 +144,14 @@ class GivenChoicesInput(_ChoicesInput):
         scored = self._add_scores(storage, dataset_part, rows)
 
         # The values of the first caption are replaced. Unknown ones are null, and fail their rule.
-        values = {}
-        for name in scored.column_names:
-            values[name.lower()] = "NULL" if name in self.caption_scores else quote(name)
+        further = {name.lower(): "NULL" for name in self.caption_scores}
         if SOURCE_TEXT_SCORES in scored.column_names:
             for score in scored.schema.field(SOURCE_TEXT_SCORES).type.value_type:
-                values[score.name] = f"{SOURCE_TEXT_SCORES}[_number].{score.name}"
-        values |= {"caption": "_text.text", "metadata": metadata_of_text("_text")}
+                further[score.name] = f"{SOURCE_TEXT_SCORES}[_number].{score.name}"
+        further |= {"caption": "_text.text", "metadata": metadata_of_text("_text")}
+        values = {name.lower(): quote(name) for name in scored.column_names}
+        for name in [name for name in values if name in further]:
+            values[name] = f"if(_number = 1, {values[name]}, {further[name]})"
 
         joins = ""
         for number, table in enumerate(self.duplicates):
@@ -153,6 +161,7 @@ class GivenChoicesInput(_ChoicesInput):
         query = _JUDGE_CAPTIONS.format(
             joins=joins,
             values=", ".join(f"{value} AS {quote(name)}" for name, value in values.items()),
+            first=" AND ".join(map(value_sql, self.first_conditions)) or "true",
             conditions=" AND ".join(map(value_sql, self.text_conditions)) or "true",
         )
         with connect_in_memory() as con:

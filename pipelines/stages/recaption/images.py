@@ -114,7 +114,8 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
     parts = dataset_parts(recipe.sources, curated.samples)
     caption_scores = find_caption_scores(recipe)
     text_columns = {"caption", "metadata", *map(str.lower, caption_scores)}
-    text_conditions = conditions_on_texts(recipe.decide.rules, curated.decisions, text_columns)
+    rules = recipe.decide.rules
+    text_conditions = conditions_on_texts(rules, curated.decisions, text_columns)
     text_conditions += (condition,) if condition else ()
     duplicates = curated.parts[0].duplicates if curated.parts else ()
     routes = tuple(style for style in caption.styles if style.when)
@@ -127,6 +128,7 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
         typed=typed,
         condition=condition,
         text_conditions=text_conditions,
+        first_conditions=tuple(rule.expression for rule in rules if rule.judges_caption),
         routes=routes,
         condition_scores=score_columns(recipe, curated, _scores_in(recipe, all_conditions)),
         caption_scores=caption_scores,

@@ -74,7 +74,7 @@ def gate_sql(recipe: ScoreSettings, source: Source, group: ScoreGroup | None) ->
     """
     if source.reference:  # All of its samples must be compared.
         return None
-    may_be_kept = may_keep_sql(skipping_rules(recipe, group))
+    may_be_kept = may_keep_sql(skipping_rules(recipe, group), is_image=source.modality.is_image)
     if may_be_kept and _identifies_images(recipe, group) and list_drops(recipe):
         may_be_kept += f" OR {OVERRIDE} = 'drop'"
     stated = group.gate if group and _states_gate(group) else None

@@ -220,6 +220,35 @@ def test_each_caption_is_judged_by_its_own_similarity(photos, siglip2):
     write_recipe(rules=[rule], scores=scores, encoder={"model": siglip2})
     assert curate() == {"cat.png": {captions[0]: 0.5, captions[2]: 0.5}}
 
+    Path("data/cat.json").write_text(json.dumps(captions[1:]))
+    assert curate() == {"cat.png": {captions[2]: 1}}
+
+
+def test_an_image_stays_if_one_caption_passes_all_rules():
+    advert, dog = "Buy this cat today.", "A dog sleeps."
+    save("bad_first.json", [advert, SHORT, dog, LONG])
+    save("one_good.json", [dog, SHORT])
+    save("each_fails_one.json", [advert, dog])
+    save("unused.json", {"text": [advert, {"text": SHORT, "weight": 0}]})
+    save("kept.json", [advert, SHORT])
+    Path("overrides.csv").write_text("kept.jpg,keep")
+    # The first rule applies before the scores, and the second one after them.
+    rules = [
+        {"name": "advert", "keep": "caption NOT LIKE 'Buy%'"},
+        {"name": "dog", "keep": "caption NOT LIKE '%dog%' AND width > 0"},
+    ]
+    write_recipe(rules=rules, overrides="overrides.csv")
+    assert curate() == {
+        "bad_first.jpg": {SHORT: 0.5, LONG: 0.5},
+        "one_good.jpg": {SHORT: 1},
+        "kept.jpg": {advert: 0.5, SHORT: 0.5},
+    }
+    assert select("SELECT key, reason FROM results WHERE status <> 'kept'") == [
+        ("each_fails_one.jpg", "advert"),
+        ("unused.jpg", "advert"),
+    ]
+    assert select("SELECT caption FROM results WHERE key = 'one_good.jpg'") == [SHORT]
+
 
 def test_a_score_that_only_the_first_caption_has_leaves_out_the_others():
     save("a.json", ["Many colours.", "Buy cheap watches."])
