@@ -4,10 +4,9 @@ The caption phase reads the choices that the source provides. It checks them, an
 ``variants`` together with a model's captions. The document phase reads the usable variants.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -34,9 +33,9 @@ from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns, passes_gate, read_for_slice
+from nextscale.pipelines.stages.recaption import repeated_rows
+from nextscale.pipelines.stages.recaption.repeated_rows import Choices
 from nextscale.pipelines.stages.recaption.shown_parts import with_shown_crops
-
-Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # Maps sample ids to lists of {text, weight}.
 
 _JUDGE_CAPTIONS = f"""
     WITH listed AS (
@@ -93,6 +92,7 @@ class GivenChoicesInput(_ChoicesInput):
     condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in all three.
     caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
     duplicates: tuple[TableRecord, ...] = ()  # The tables of duplicates that the conditions read.
+    duplicate_rules: tuple[str, ...] = ()  # A row that only these reject passes on its captions.
     crops: ScoreColumns = field(default_factory=ScoreColumns)  # The tables for `with_shown_crops`.
 
     @property
@@ -112,12 +112,31 @@ class GivenChoicesInput(_ChoicesInput):
         """Return a part's stable name and input versions, which include the conditions."""
         origin, versions = super().part(number)
         versions += (*filter(None, [self.condition]), *self.text_conditions)
+        if self._shares_captions(self.parts[number]):
+            versions += (repeated_rows.VERSION, *self.duplicate_rules)
         versions += tuple(
             table.parts[self.parts[number].index].version for table in self.duplicates
         )
         return InputPart(origin, (*versions, *self.condition_scores.versions(self.parts[number])))
 
     def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
+        choices = dict(self._own_choices(storage, dataset_part, rows))
+        if not self._shares_captions(dataset_part):
+            return choices
+        copies = repeated_rows.read_rejected_copies(
+            storage, dataset_part, self.decisions, self.duplicate_rules
+        )
+        if not len(copies):
+            return choices
+        all_choices = {**choices, **self._own_choices(storage, dataset_part, copies)}
+        uncorrected = rows.filter(rows[CORRECTED].is_null())
+        return {**choices, **repeated_rows.share_captions(uncorrected, copies, all_choices)}
+
+    def _shares_captions(self, dataset_part: DatasetPart) -> bool:
+        return bool(self.duplicate_rules) and not dataset_part.source.lists_media
+
+    def _own_choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
+        """Return the usable captions of each row, unless it only has its first one."""
         choices = dict(self._judge_captions(storage, dataset_part, rows))
         if self.condition:
             is_useful = passes_gate(self.condition, self._add_scores(storage, dataset_part, rows))

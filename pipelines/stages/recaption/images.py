@@ -40,6 +40,7 @@ from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
+from nextscale.pipelines.stages.recaption.repeated_rows import name_duplicate_rules
 from nextscale.pipelines.stages.recaption.untouched import CaptionPhase
 from nextscale.pipelines.stages.settings import FilterSettings
 from nextscale.pipelines.stages.transform_trial import try_transforms
@@ -120,6 +121,8 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
     duplicates = curated.parts[0].duplicates if curated.parts else ()
     routes = tuple(style for style in caption.styles if style.when)
     all_conditions = (*text_conditions, *(style.when for style in routes))
+    # A template would combine the caption of one row with the metadata of another.
+    shares_captions = "metadata" not in recipe.documents.operator.text_columns
     kept = GivenChoicesInput(
         parts,
         curated.decisions,
@@ -133,6 +136,7 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
         condition_scores=score_columns(recipe, curated, _scores_in(recipe, all_conditions)),
         caption_scores=caption_scores,
         duplicates=tuple(table for table in duplicates if duplicates_in(table, text_conditions)),
+        duplicate_rules=name_duplicate_rules(rules) if shares_captions else (),
         crops=ScoreColumns(groups=curated.contents if needs_crops else ()),
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)

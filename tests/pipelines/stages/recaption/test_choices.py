@@ -130,7 +130,7 @@ def test_styles_of_a_model_join_the_given_captions():
         assert curate() == {"a.jpg": {TAGS: 0.125, SHORT: 0.125, LONG: 0.75}}
 
 
-def test_repeated_rows_share_no_captions_and_are_forgotten_together():
+def test_repeated_rows_share_their_captions_and_are_forgotten_together():
     captions = [*CAPTIONS, "A dog, which a rule rejects.", "Another image of a cat."]
     # Rows 0 to 3 have the same image, and row 4 has another one.
     table = pa.table({"image": [jpeg(1)] * 4 + [jpeg(2)], "caption": captions})
@@ -139,9 +139,9 @@ def test_repeated_rows_share_no_captions_and_are_forgotten_together():
     documents = curate()
     assert documents.pop("train.parquet#4") == {captions[4]: 1}
 
-    # The repeated image has one document, which only has the caption of the kept row.
+    # The repeated image has one document, with all captions that no other rule rejects.
     [(key, choices)] = documents.items()
-    assert choices == {CAPTIONS[int(key[-1])]: 1}
+    assert choices == dict.fromkeys(CAPTIONS, 0.333)
 
     # Forget a row of the first image other than the row that represents it.
     other_row = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
@@ -154,6 +154,20 @@ def test_repeated_rows_share_no_captions_and_are_forgotten_together():
     for path in paths:
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
     assert curate() == {"train.parquet#4": {captions[4]: 1}}
+
+
+def test_rows_with_ids_share_captions_unless_a_template_reads_their_fields():
+    captions = [TAGS, SHORT, LONG, LONG, None]
+    table = pa.table({"id": range(5), "image": [jpeg(1)] * 5, "caption": captions})
+    pq.write_table(table, "data/train.parquet")
+    source = {"kind": "parquet", "key_column": "id"}
+    write_recipe(source)
+    assert list(curate().values()) == [{TAGS: 0.25, SHORT: 0.25, LONG: 0.5}]
+
+    # A template must not combine a caption with the fields of another row.
+    write_recipe(source, documents={"level": 64, "text": ["{metadata.id}: {text}"]})
+    [(key, choices)] = curate().items()
+    assert choices == {f"{key[-1]}: {captions[int(key[-1])]}": 1}
 
 
 def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
