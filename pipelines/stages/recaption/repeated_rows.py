@@ -56,7 +56,7 @@ def share_captions(kept: pa.Table, copies: pa.Table, choices: Choices) -> Choice
 
     ``choices`` has the usable captions of the rows of both, unless it is just their ``caption``.
     """
-    captions_by_file = defaultdict(list)
+    captions_by_file: dict[tuple[str, str], list[Mapping[str, Any]]] = defaultdict(list)
     for row in copies.select(_COLUMNS).to_pylist():
         captions_by_file[_identify_file(row)] += _list_captions(row, choices)
 
