@@ -40,6 +40,7 @@ from nextscale.pipelines.stages.filter_and_resample import filter_captions
 from nextscale.pipelines.stages.inputs import KeptInput, ScoreColumns
 from nextscale.pipelines.stages.recaption.choices import GivenChoicesInput, conditions_on_texts
 from nextscale.pipelines.stages.recaption.embedded_input import EmbeddedInput
+from nextscale.pipelines.stages.recaption.repeated_rows import name_duplicate_rules
 from nextscale.pipelines.stages.recaption.untouched import CaptionPhase
 from nextscale.pipelines.stages.settings import FilterSettings
 from nextscale.pipelines.stages.transform_trial import try_transforms
@@ -114,11 +115,14 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
     parts = dataset_parts(recipe.sources, curated.samples)
     caption_scores = find_caption_scores(recipe)
     text_columns = {"caption", "metadata", *map(str.lower, caption_scores)}
-    text_conditions = conditions_on_texts(recipe.decide.rules, curated.decisions, text_columns)
+    rules = recipe.decide.rules
+    text_conditions = conditions_on_texts(rules, curated.decisions, text_columns)
     text_conditions += (condition,) if condition else ()
     duplicates = curated.parts[0].duplicates if curated.parts else ()
     routes = tuple(style for style in caption.styles if style.when)
     all_conditions = (*text_conditions, *(style.when for style in routes))
+    # A template would combine the caption of one row with the metadata of another.
+    shares_captions = "metadata" not in recipe.documents.operator.text_columns
     kept = GivenChoicesInput(
         parts,
         curated.decisions,
@@ -127,10 +131,12 @@ def caption_phase(recipe: CaptionSettings, curated: Curated) -> Phase:
         typed=typed,
         condition=condition,
         text_conditions=text_conditions,
+        first_conditions=tuple(rule.expression for rule in rules if rule.judges_caption),
         routes=routes,
         condition_scores=score_columns(recipe, curated, _scores_in(recipe, all_conditions)),
         caption_scores=caption_scores,
         duplicates=tuple(table for table in duplicates if duplicates_in(table, text_conditions)),
+        duplicate_rules=name_duplicate_rules(rules) if shares_captions else (),
         crops=ScoreColumns(groups=curated.contents if needs_crops else ()),
     )
     score_tables = (*scores.groups, *kept.condition_scores.groups)

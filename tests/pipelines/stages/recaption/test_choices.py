@@ -130,7 +130,7 @@ def test_styles_of_a_model_join_the_given_captions():
         assert curate() == {"a.jpg": {TAGS: 0.125, SHORT: 0.125, LONG: 0.75}}
 
 
-def test_repeated_rows_share_no_captions_and_are_forgotten_together():
+def test_repeated_rows_share_their_captions_and_are_forgotten_together():
     captions = [*CAPTIONS, "A dog, which a rule rejects.", "Another image of a cat."]
     # Rows 0 to 3 have the same image, and row 4 has another one.
     table = pa.table({"image": [jpeg(1)] * 4 + [jpeg(2)], "caption": captions})
@@ -139,9 +139,9 @@ def test_repeated_rows_share_no_captions_and_are_forgotten_together():
     documents = curate()
     assert documents.pop("train.parquet#4") == {captions[4]: 1}
 
-    # The repeated image has one document, which only has the caption of the kept row.
+    # The repeated image has one document, with all captions that no other rule rejects.
     [(key, choices)] = documents.items()
-    assert choices == {CAPTIONS[int(key[-1])]: 1}
+    assert choices == dict.fromkeys(CAPTIONS, 0.333)
 
     # Forget a row of the first image other than the row that represents it.
     other_row = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
@@ -154,6 +154,20 @@ def test_repeated_rows_share_no_captions_and_are_forgotten_together():
     for path in paths:
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
     assert curate() == {"train.parquet#4": {captions[4]: 1}}
+
+
+def test_rows_with_ids_share_captions_unless_a_template_reads_their_fields():
+    captions = [TAGS, SHORT, LONG, LONG, None]
+    table = pa.table({"id": range(5), "image": [jpeg(1)] * 5, "caption": captions})
+    pq.write_table(table, "data/train.parquet")
+    source = {"kind": "parquet", "key_column": "id"}
+    write_recipe(source)
+    assert list(curate().values()) == [{TAGS: 0.25, SHORT: 0.25, LONG: 0.5}]
+
+    # A template must not combine a caption with the fields of another row.
+    write_recipe(source, documents={"level": 64, "text": ["{metadata.id}: {text}"]})
+    [(key, choices)] = curate().items()
+    assert choices == {f"{key[-1]}: {captions[int(key[-1])]}": 1}
 
 
 def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
@@ -219,6 +233,35 @@ def test_each_caption_is_judged_by_its_own_similarity(photos, siglip2):
     rule = {"name": "wrong_caption", "keep": "caption_similarity > $caption_threshold"}
     write_recipe(rules=[rule], scores=scores, encoder={"model": siglip2})
     assert curate() == {"cat.png": {captions[0]: 0.5, captions[2]: 0.5}}
+
+    Path("data/cat.json").write_text(json.dumps(captions[1:]))
+    assert curate() == {"cat.png": {captions[2]: 1}}
+
+
+def test_an_image_stays_if_one_caption_passes_all_rules():
+    advert, dog = "Buy this cat today.", "A dog sleeps."
+    save("bad_first.json", [advert, SHORT, dog, LONG])
+    save("one_good.json", [dog, SHORT])
+    save("each_fails_one.json", [advert, dog])
+    save("unused.json", {"text": [advert, {"text": SHORT, "weight": 0}]})
+    save("kept.json", [advert, SHORT])
+    Path("overrides.csv").write_text("kept.jpg,keep")
+    # The first rule applies before the scores, and the second one after them.
+    rules = [
+        {"name": "advert", "keep": "caption NOT LIKE 'Buy%'"},
+        {"name": "dog", "keep": "caption NOT LIKE '%dog%' AND width > 0"},
+    ]
+    write_recipe(rules=rules, overrides="overrides.csv")
+    assert curate() == {
+        "bad_first.jpg": {SHORT: 0.5, LONG: 0.5},
+        "one_good.jpg": {SHORT: 1},
+        "kept.jpg": {advert: 0.5, SHORT: 0.5},
+    }
+    assert select("SELECT key, reason FROM results WHERE status <> 'kept'") == [
+        ("each_fails_one.jpg", "advert"),
+        ("unused.jpg", "advert"),
+    ]
+    assert select("SELECT caption FROM results WHERE key = 'one_good.jpg'") == [SHORT]
 
 
 def test_a_score_that_only_the_first_caption_has_leaves_out_the_others():
