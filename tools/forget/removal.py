@@ -171,7 +171,7 @@ def select_samples(
         same = _compare_images(search, reach)
         near_duplicates = find_near_duplicates(stored, reach.blocked)
         near_duplicates |= find_origins(stored, chosen) - reach.blocked
-        if with_copies and (near_duplicates or same.files or reach.related):
+        if with_copies and (near_duplicates or same.copies or same.files or reach.related):
             chosen |= near_duplicates | same.copies
             holdings += _list_copied_contents(stored, near_duplicates, same)
             reach = _follow_exports(stored, chosen, replaced, holdings, with_shared_files=True)

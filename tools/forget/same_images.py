@@ -56,6 +56,11 @@ _TASK_ROWS = 4096
 _TASK_FILES = 64
 _HAVE_PARTS = "SELECT sample_id FROM stored_contents WHERE NOT is_whole AND sample_id IN (FROM ids)"
 _READ = "read_images"  # This table has the images that no run has hashed.
+# Equal files are found by their stored contents, which a sample lacks if a rule kept it unread.
+_FIND_UNREAD_TWINS = f"""
+    SELECT sample_id FROM {_READ} SEMI JOIN removed_images USING (image)
+    ANTI JOIN (FROM stored_contents WHERE is_read) USING (sample_id)
+"""
 
 
 class SameImages(NamedTuple):
@@ -143,7 +148,8 @@ class ImageSearch:
             SELECT sample_id FROM ({self._images.rows}) JOIN image_matches USING (image)
             WHERE verdict = '{{}}'
         """
-        copies = stored.select(f"{holders.format(Verdict.COPY)} AND is_current") - blocked
+        copies = stored.select(f"{holders.format(Verdict.COPY)} AND is_current")
+        copies = (copies | stored.select(_FIND_UNREAD_TWINS)) - blocked
         lookalikes = stored.select_rows(f"""
             SELECT original, image FROM image_matches
             QUALIFY bool_and(verdict = '{Verdict.OTHER}') OVER (PARTITION BY image) ORDER BY ALL

@@ -365,9 +365,8 @@ def test_a_takedown_reaches_the_copies_of_an_unread_image_and_hides_unread_copie
 
     Path("data/79.png").write_bytes(Path("data/86.png").read_bytes())
     curate_here(recipe)
-    [(unread_copy,)] = query(recipe, "SELECT sample_id FROM samples WHERE key = '79.png'")
-    [row] = read_samples(nextscale.connect(recipe), recipe.sources, "d", [unread_copy])
-    assert (row["bytes"], row["error"]["type"]) == (None, "forgotten")
+    assert not query(recipe, "SELECT sample_id FROM samples WHERE key = '79.png'")
+    assert query(recipe, "SELECT count(*) FROM results WHERE reason = 'forgotten'") == [(5,)]
 
 
 def test_an_unread_page_can_be_forgotten_and_the_others_are_still_shown(curate_here):

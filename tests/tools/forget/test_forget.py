@@ -446,7 +446,7 @@ def test_runs_are_refused_until_a_pending_removal_is_finished(packed_recipe, cap
     # Saving a removal without running it imitates an interrupted `forget`.
     select_samples(storage, ANNA, [], with_copies=False).save(storage)
     assert main(["status", packed_recipe]) == 0
-    assert forgotten.UNFINISHED in capsys.readouterr().out
+    assert forgotten.UNFINISHED.replace("RECIPE", packed_recipe) in capsys.readouterr().out
     assert main(["pack", packed_recipe]) == 2
     assert "nextscale forget" in capsys.readouterr().err
 
