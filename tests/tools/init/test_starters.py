@@ -217,7 +217,7 @@ def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate_starter, pho
     }
     pq.write_table(pa.Table.from_pylist([row]), "data/shard_0.parquet")
     *_, [segments] = curate_starter(
-        "videos", {"scores.pages.operators": ["web_text", "web_images"]}
+        "videos", {"scores.pages.operators": ["web_text", "loops", "web_images"]}
     )
     assert [segment["text"] for segment in segments] == [None, text] * 2
     # `time_s` reads a frame's time from the brightness of its corner.
