@@ -13,6 +13,7 @@ RENAMED = {
     "downloads": {"status": "download_status"},
     "labels": {"name": "property", "value": "label", "caption": "corrected_caption"},
     "scores": {"topic": "score_topic"},
+    "dropped": {"image": "image_hash", "position": "image_position"},
     "duplicates": {"group": "duplicate_group"},
     "candidates": {"rank": "frame_rank", "width": "stored_width", "height": "stored_height"},
     "captions": {"model": "caption_model", "num_tokens": "num_answer_tokens"},
