@@ -18,7 +18,7 @@ from nextscale.infra.sql.catalog_file import DESCRIPTIONS, write_catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.decision_schemas import DECISIONS, DROPPED, HELD_OUT
 from nextscale.infra.tables.model_schemas import COMPARISONS, EVALUATIONS, TRAININGS
-from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
+from nextscale.infra.tables.records import Part, TableRecord, hide_table, load_record, save_record
 from nextscale.operators.video.shots import Shots
 from nextscale.operators.video.video_duration import VideoDuration
 from nextscale.operators.web.download_images import DOWNLOAD
@@ -201,7 +201,13 @@ def test_catalog_sql_describes_every_view_and_column(curated: Recipe) -> None:
         assert width.endswith("[pixels]")
 
 
-def test_duckdb_and_pandas_find_each_row_once_in_the_folder_of_any_table(curated: Recipe) -> None:
+def test_duckdb_and_pandas_find_each_row_once_in_the_folder_of_any_table(
+    curated: Recipe, tmp_path: Path
+) -> None:
+    # Only one of the two datasets has overrides, so together they have no single version to show.
+    shutil.copytree(curated.workspace, tmp_path / "workspace")
+    curated = replace(curated, workspace=str(tmp_path / "workspace"))
+    hide_table(curated.storage, "decisions/all")
     write_catalog(curated.storage)
     # The tables that this file writes by hand have other paths.
     tables = [t for t in catalog.records(curated.storage) if t.parts[0].file.startswith("_parts/")]
