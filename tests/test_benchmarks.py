@@ -132,6 +132,9 @@ CASES = {
         "gpu --tiny",
         r"codes at level 64, images/s \| # \| #(?s:.*)clips: training steps \| 3 (?s:.*)took # s",
     ),
+    "gpu-variants": Case(
+        "gpu variants --tiny", r"with the variants(?s:.*)training 1 layers of 7B, tokens/s \| #"
+    ),
     "gpu_stages-decode": Case("gpu_stages decode 2", r"fused +busy #%(?s:.*)stages +busy #%"),
     "gpu_stages-model": Case("gpu_stages model 2", r"stages +busy #%"),
     "gpu_stages-index": Case("gpu_stages index 2", r"one worker # s, all # s: # times as fast"),

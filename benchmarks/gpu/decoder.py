@@ -1,6 +1,7 @@
 """The trainer's step and the sampler for the shape of Qwen2.5-7B, beside transformers."""
 
 import statistics
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -130,10 +131,11 @@ def measure_trainer(setup: Setup) -> None:
     if DEVICE.type == "cuda":
         torch.cuda.empty_cache()
 
-    _write_packs(setup, setup.folder / "packs", level, num_tokens)
+    folder = Path(tempfile.mkdtemp(dir=setup.folder))
+    _write_packs(setup, folder / "packs", level, num_tokens)
     config = TrainConfig(
-        packs=str(setup.folder / "packs"),
-        output=str(setup.folder / "run"),
+        packs=str(folder / "packs"),
+        output=str(folder / "run"),
         steps=1000,
         model=shape,
         micro_batches=MICRO_BATCHES,
