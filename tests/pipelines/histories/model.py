@@ -542,6 +542,18 @@ class Model:
                 documents[self.document_of(sample)] += 1
         return +documents
 
+    def find_shared_captions(self) -> dict[Document, Sample]:
+        """Return the kept sample that may have the caption of each rejected row with its file."""
+        if self.inputs.layout.media != "image" or self.inputs.layout.has_named_files:
+            return {}
+        own = {self.document_of(sample) for sample in self.samples if sample.repeats}
+        return {
+            self.document_of(copy): kept
+            for rows in group_by(self.samples, lambda s: (s.file, s.row.content)).values()
+            for kept, copy in permutations(rows, 2)
+            if kept.repeats and copy.reason == "duplicate" and self.document_of(copy) not in own
+        }
+
     def check_documents(
         self, subject: str, split: str, documents: list[Document], allow_outdated: bool = False
     ) -> None:
@@ -549,7 +561,10 @@ class Model:
 
         With ``allow_outdated``, surplus documents and earlier versions of changed ones may stay.
         """
-        actual = Counter(documents)
+        owners = self.find_shared_captions()
+        actual = Counter(self.document_of(owners[d]) if d in owners else d for d in documents)
+        for document, sample in owners.items():
+            self.versions[sample.id].add(document)
         expected = self.documents(split)
         self.check_forgotten(subject, documents)
         for sample in self.samples:
