@@ -16,7 +16,7 @@ from tests.durations import (
 )
 
 # The stored durations of each tier may not exceed these CPU seconds.
-BUDGETS_S = {"quick": 610, "integration": 4600, "nightly": 8000}
+BUDGETS_S = {"quick": 610, "integration": 4600, "nightly": 9000}
 SLICE_S = 480.0  # CPU seconds of the nightly tests in one CI run, unless one case takes longer.
 UNMEASURED_NIGHTLY_S = 30.0  # Assumed for a test until its duration is stored.
 NIGHTLY_TIMEOUT_S = 3600  # The default of 900 s is too short for some of them on a busy machine.

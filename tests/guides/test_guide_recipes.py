@@ -177,7 +177,7 @@ def test_every_substitution_is_needed() -> None:
     assert [text for text in SMALLER if text not in printed] == []
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize(("page", "block"), recipes_of("dataset"))
 def test_a_dataset_keeps_samples_of_each_source(
     page: Path, block: str, tree: Tree, servers: ExitStack, requests: list[Any]

@@ -107,6 +107,7 @@ def test_a_worker_refuses_a_gpu_that_pytorch_cannot_use():
         nodes.run_on_gpu_nodes(choose_device)
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_a_run_on_an_unusable_gpu_stops_with_one_line(photos, tmp_path, capsys):
     recipe = {"dataset": "d", "workspace": "ws"}

@@ -145,6 +145,7 @@ def describe(job: Job) -> str:
     return "-".join(f"{name}={value}" for name, value in vars(job).items() if value)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("job", JOBS, ids=describe)
 def test_a_state_resumes_from_every_step(packs: Packs, log: Path, job: Job) -> None:
     # A stream only knows its own state if it has no workers.

@@ -48,7 +48,7 @@ def train(rank: int, stream: PackStream, given: PackStream, folder: Path) -> Non
     torch.distributed.destroy_process_group()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_stream_from_before_the_ranks_gives_each_its_packs(packs, tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     stream = PackStream(packs)

@@ -131,7 +131,7 @@ def test_a_tag_of_a_mixture_keeps_its_datasets_and_cannot_be_written(capsys):
         assert problem in capsys.readouterr().err
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_tag_on_s3_outlives_its_packs(s3):
     write_recipe(None, workspace=s3)
     command("pack", "pool.yaml", "--tag", "v1")

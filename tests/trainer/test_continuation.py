@@ -141,7 +141,7 @@ def test_a_killed_continuation_resumes_without_the_earlier_checkpoint(
     assert len(read_trainings(result.checkpoint)) == 2
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_run_continues_on_another_number_of_ranks(
     second, whole, results_of, write_recipe, tmp_path
 ):

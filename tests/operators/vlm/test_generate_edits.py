@@ -205,7 +205,7 @@ def test_settings_without_an_effect_are_refused(source, has_server, message):
         make_recipe("pair", source, generate=generate if has_server else None)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_built_in_recipes_turn_photographs_into_edits_of_the_requested_tasks(editor, photos):
     tasks = {"another view": "view", "art style": "style", "time of day": "tone"}
     tasks |= {"another background": "background", "another pose": "motion", "visible text": "text"}

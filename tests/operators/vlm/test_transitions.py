@@ -484,7 +484,7 @@ def test_the_operator_is_built_from_a_recipe_pickled_and_fingerprinted(server: A
         assert canonical(dataclasses.replace(transitions, **change)) != canonical(transitions)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_transformers_serve_describes_transitions_between_frames(qwen: tuple[str, str]) -> None:
     base_url, model = qwen
     data = pytest.importorskip("skimage.data")

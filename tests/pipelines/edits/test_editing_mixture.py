@@ -132,7 +132,7 @@ def server() -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_four_published_datasets_train_a_model_that_edits_an_image(
     photos: Path,
     server: Server,

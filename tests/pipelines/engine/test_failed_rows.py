@@ -128,6 +128,7 @@ def at_stage(stage, action):
         logger.removeFilter(watch)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("media", "stage"),
     [

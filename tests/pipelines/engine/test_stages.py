@@ -235,7 +235,7 @@ def score(recipe, workspace, operators, **pool):
     return recipe, record, parts
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_path):
     def operators(model):

@@ -98,6 +98,7 @@ def read_documents(folder):
     return [[each.doc_id for each in packs[number].documents] for number in range(len(packs))]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("change", "scores", "captions", "encoded", "packs"), ROWS, ids=[row[0] for row in ROWS]
 )

@@ -279,6 +279,7 @@ def test_a_shortcut_changes_no_random_history(seed, tmp_path):
     compare(tmp_path, draw_history(seed, 3, holding_out), switches)
 
 
+@pytest.mark.nightly
 def test_a_dropped_image_moves_no_cut_off_if_a_rule_hides_its_copy(tmp_path):
     languages = {"first": ("en", "fr"), "second": ("de",)}
     hold_out = dict.fromkeys(DATASETS, 0.0)
@@ -297,6 +298,7 @@ def test_a_drop_reaches_the_copies_of_an_image_that_an_early_rule_rejects(tmp_pa
     assert [row[3] for row in night["decisions"]].count("override") == 2
 
 
+@pytest.mark.nightly
 def test_copies_in_two_datasets_stay_on_one_side_of_the_split_as_the_source_grows(tmp_path):
     """Each picture has a copy in both datasets, and an early rule hides the other dataset's."""
     languages = {"first": ("en", "fr"), "second": ("de", "it")}
@@ -309,6 +311,7 @@ def test_copies_in_two_datasets_stay_on_one_side_of_the_split_as_the_source_grow
     assert trained.isdisjoint(held_out)
 
 
+@pytest.mark.nightly
 def test_recipes_with_other_early_rules_score_a_new_image_once(tmp_path):
     languages = {"first": ("en", "fr"), "second": ("de", "fr")}
     hold_out = dict.fromkeys(DATASETS, 0.0)

@@ -61,6 +61,7 @@ def test_recipes_growth_and_mixtures_have_the_asked_mix(url) -> None:
             check_stored_mix("packs/images-64")
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_a_ray_dataset_has_the_asked_mix(url) -> None:
     assert not project.audit_ray_dataset(NUM_IMAGES, url)

@@ -66,6 +66,7 @@ def below(number):
     return {"where": f"(metadata->>'n')::INT < {number}"}
 
 
+@pytest.mark.nightly
 def test_mixtures_draw_independently_unless_they_have_the_same_seed():
     save_texts(400)
     for name in ("first", "second"):

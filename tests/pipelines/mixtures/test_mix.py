@@ -112,7 +112,7 @@ def encoded(monkeypatch):
     return counts
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_packs_contain_the_current_documents_of_every_modality():
     """Each `write_*` helper writes images with the given numbers, and returns their documents."""
     expected = {

@@ -240,6 +240,7 @@ def test_removing_a_large_part_of_the_packs_needs_its_amount(cause):
     assert count_packed() == NUM_IMAGES // 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "arguments",
     [

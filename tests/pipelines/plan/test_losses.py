@@ -130,6 +130,7 @@ def test_a_mixture_loses_what_a_small_component_leaves_beyond_the_other_shares()
     command("pack", "mix.yaml")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["quota", "top", "duplicates"])
 def test_samples_that_growth_displaces_are_no_loss_but_a_stricter_rule_is(kind):
     sections = {

@@ -124,6 +124,7 @@ def hide_half():
         Path(f"pool/{number}.tar").rename(f"away/{number}.tar")
 
 
+@pytest.mark.nightly
 def test_ordinary_work_never_stops(project):
     def check(num_samples):
         assert "needs" not in command("status", project.recipe)
@@ -170,6 +171,7 @@ def test_a_loss_needs_its_amount_although_a_new_prompt_is_confirmed(project, cau
     project.update()
 
 
+@pytest.mark.nightly
 def test_growth_hides_no_loss_and_the_files_may_return(project):
     hide_half()
     for number in (NUM_TARS, NUM_TARS + 1):
@@ -185,6 +187,7 @@ def test_growth_hides_no_loss_and_the_files_may_return(project):
     assert project.count_read() == NUM_SAMPLES + 2 * TAR_SAMPLES
 
 
+@pytest.mark.nightly
 def test_renamed_tars_are_redone_and_not_lost(project):
     for path in list(Path("pool").iterdir()):
         path.rename(path.with_stem(f"new-{path.stem}"))

@@ -263,7 +263,7 @@ def assert_same_documents(rows):
     assert sorted((row["doc_id"], row["task"], row["segments"]) for row in found) == expected
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize("case", IMAGE_CASES, ids=str)
 def test_images_give_the_same_documents(case, images, server):
     captions = server | case["server"] if "server" in case else case.get("captions", {})
@@ -277,7 +277,7 @@ def test_images_give_the_same_documents(case, images, server):
     assert_same_documents(nextscale.build_image_documents(rows, CODES, **documents).rows)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize("case", PACK_CASES, ids=str)
 def test_resampling_and_packing_give_the_same_shards(case, images):

@@ -272,7 +272,7 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(web: Path, tmp_path:
     assert recomputed_tables(higher_level) == ["documents/pages"]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage) -> None:
     for file in web.rglob("*.*"):
         Storage(s3).write(f"web/{file.relative_to(web)}", file.read_bytes())

@@ -45,6 +45,7 @@ def run_recipe(folder, photos, tokenizer, level, until="train", dataset="photos"
     return recipe, nextscale.run(recipe, until=until)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "level", "size"),
     [

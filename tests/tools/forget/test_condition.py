@@ -185,6 +185,7 @@ def test_a_condition_matches_a_score_that_the_tables_no_longer_have(photos, is_r
     assert exported_texts() == ["Ben swims.", "Cem swims."]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mode", ["append", "rebuild"])
 def test_a_replaced_file_that_no_longer_matches_returns_in_the_next_run(photos, mode):
     write_small_tokenizer(Path("small.safetensors"))

@@ -111,7 +111,7 @@ def test_a_sample_is_removed_from_the_features_and_all_noise_variants():
     forget_and_search(recipe.storage, "key = 'a.png'", {"features", "tokens"})
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_sample_is_removed_from_the_files_of_a_killed_run(monkeypatch):
     """Stop a first run after the first file of each folder, once the samples are complete."""
     pool = {"unit_rows": 1}
@@ -148,7 +148,7 @@ def test_a_sample_is_removed_from_the_files_of_a_killed_run(monkeypatch):
         forget_and_search(recipe.storage, "table_row = 'a.jsonl#0'", {"samples"})
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, rows_of):
     """A copy of the workspace before a change is what kill -9 would leave."""
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)

@@ -127,6 +127,7 @@ def test_compaction_does_not_start_while_another_recipe_has_a_stopped_run(clarit
     assert clarity.num_rows == 4
 
 
+@pytest.mark.nightly
 def test_all_replaced_files_of_finished_runs_expire():
     """Two recipes share a table, and take turns at longer intervals than versions are kept."""
     groups = [HASHES, {"name": "heuristics", "operators": ["clarity"]}]

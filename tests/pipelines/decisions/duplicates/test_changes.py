@@ -157,6 +157,7 @@ def test_a_copy_of_two_equally_good_rows_moves_as_in_a_full_search(tmp_path):
         assert read_groups(storage, search(storage, "perceptual", {"a": rows}))["c"] == group
 
 
+@pytest.mark.nightly
 @all_kinds
 def test_an_update_only_copies_and_compares_affected_rows(tmp_path, kind, copied, comparisons):
     storage = Storage(str(tmp_path))

@@ -169,6 +169,7 @@ class Killed(BaseException):
     """Simulates the end of the process, so product code must not catch it."""
 
 
+@pytest.mark.nightly
 @all_kinds
 def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     tmp_path, kind, monkeypatch
@@ -274,6 +275,7 @@ def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
     assert set(groups.values()) == {rows[2]["sample_id"]}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["perceptual", "cropped"])
 def test_ray_data_writes_the_same_files_as_a_loop(tmp_path, ray_session, monkeypatch, kind):
     monkeypatch.setattr(blocks, "BLOCK_ROWS", 20)

@@ -225,6 +225,7 @@ def test_empty_choices_do_not_change_the_digests_of_older_files():
     assert content_digests(rows, rows.column_names) == old_digests
 
 
+@pytest.mark.nightly
 def test_each_caption_is_judged_by_its_own_similarity(photos, siglip2):
     Path("data/cat.png").write_bytes((photos / "chelsea.png").read_bytes())
     captions = [SHORT, "A red sports car on a motorway.", "A close-up of a cat's face."]

@@ -626,7 +626,7 @@ def test_two_recipes_at_the_same_time_pay_once(server):
     assert read_captions("first") == read_captions("second")
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_workspace_on_s3_pays_once(server, s3):
     write_tar("crawl/0.tar", range(4))
     # The first run only writes the tables, because each request to the store is slow.

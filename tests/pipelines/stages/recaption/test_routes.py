@@ -90,7 +90,7 @@ def test_mistakes_in_routes_are_refused_before_any_request(server):
     assert prompts == []
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_recipe_for_understanding_routes_text_and_names(server, photos, siglip2):
     url, prompts = server
     page = Image.new("RGB", (640, 480), "white")

@@ -31,6 +31,7 @@ SCORES = {
 }
 
 
+@pytest.mark.nightly
 def test_given_scores_apply_before_decoding_and_ours_judge_the_other_rows(
     photo,
     siglip2,

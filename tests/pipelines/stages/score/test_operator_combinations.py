@@ -155,7 +155,7 @@ def test_any_two_operators_form_a_valid_score_group(make_tree, media):
         check_rules(recipe)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("media", "names"),
     [*OPERATORS.items(), ("image", ["image_embedding"])],

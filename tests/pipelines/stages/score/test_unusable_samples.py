@@ -79,6 +79,7 @@ def curate_edits(photos, *, offline):
     return {Path(name).stem: reason for name, reason in rows.to_numpy()}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("offline", [True, pytest.param(False, marks=pytest.mark.integration)])
 def test_empty_ruined_and_unrelated_outputs_are_rejected(photos, offline, request):
     if not offline:
