@@ -112,6 +112,8 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
     sections = {"image": scored, "video": scored | {"frames": frames}, "web": small}
     captioned = {"image": ["captions"], "video": ["frames", "captions"]}.get(media, [])
 
+    num_groups = 2 if media == "web" else 1  # Pages also get `image_hashes`.
+
     def recipe(workspace, keep=250, names="ba"):
         kind = "folder" if captioned else "jsonl"
         sources = [{"name": n, "kind": kind, "path": str(tmp_path / n)} for n in names]
@@ -124,12 +126,13 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
 
     # This expects `count` rows in every phase, except in those that `but` names.
     def each(count, *but):
-        return {k: count for k in ("scores", *captioned, "documents") if k not in but}
+        counts = dict.fromkeys((*captioned, "documents"), count) | {"scores": num_groups * count}
+        return {kind: count for kind, count in counts.items() if kind not in but}
 
     # All 14 samples are scored, but the rule rejects the two of size 260.
     write_samples(tmp_path / "a", media, range(12))
     write_samples(tmp_path / "a", media, range(12, 14), size=260)
-    assert run(270) == {"scores": 14} | dict.fromkeys((*captioned, "documents"), 12)
+    assert run(270) == each(12) | {"scores": num_groups * 14}
 
     # Each later change computes only the samples that it affects.
     write_samples(tmp_path / "a", media, range(20, 23))
@@ -141,6 +144,7 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
     for file in (tmp_path / "c").iterdir():
         file.replace(tmp_path / "a" / file.name.replace("30", "3"))
     replaced = run(270, "ba")
+    assert replaced.pop("scores") == num_groups
     assert set(replaced.values()) == {1}, "a replaced file"
     for number in range(10):
         for file in (tmp_path / "a").glob(f"{number}.*"):

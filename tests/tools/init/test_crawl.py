@@ -6,6 +6,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import yaml
 from PIL import Image, ImageOps
 
 import nextscale
@@ -168,6 +169,12 @@ def test_the_default_output_of_img2dataset_is_cleaned_and_recaptioned(siglip2, p
     download("icons", make_icon_sheet(), pad(256), "A set of line icons")
     download("notice", make_placeholder(), pad(256), "A red handbag")
     create()
+    # The tests do not download the classifier of the rule `unsafe`.
+    tree = yaml.safe_load(Path("images.yaml").read_text())
+    tree["scores"] = [group for group in tree["scores"] if group["name"] != "safety"]
+    rules = tree["decide"]["rules"]
+    tree["decide"]["rules"] = [rule for rule in rules if rule["name"] != "unsafe"]
+    Path("images.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
 
     def outcomes(changes):
         recipe = nextscale.load_recipe("images.yaml", {"encoder.model": siglip2} | changes)
