@@ -36,6 +36,7 @@ PIECE = re.compile(r"(?P<archive>.+\.tar)\.(?:split\.|part-?)?(?P<number>\d+)")
 
 # A clone without Git LFS has a text with this start and size in place of each large file.
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+LFS_PROBLEM = "is only a pointer of Git LFS: run `git lfs install` and `git lfs pull` there"
 LFS_POINTER_BYTES = range(120, 150)
 
 _MAX_S3_KEY_BYTES = 1024
@@ -320,8 +321,7 @@ def path_of(storage: Storage, uri: str) -> str | None:
 
 def lfs_error(uri: str) -> dict[str, str]:
     """Return the row error for a pointer of Git LFS."""
-    message = f"{uri} is only a pointer of Git LFS: run `git lfs install` and `git lfs pull` there"
-    return failure("load", "lfs_pointer", message)
+    return failure("load", "lfs_pointer", f"{uri} {LFS_PROBLEM}")
 
 
 def _bad_uri(uri: str) -> dict[str, str]:

@@ -19,7 +19,7 @@ from nextscale.pipelines.sources.formats.caption_lines import (
 )
 from nextscale.pipelines.sources.formats.placeholders import replace_placeholders
 from nextscale.pipelines.sources.limits import MAX_DEPTH, MAX_FIELD_BYTES, MAX_ROW_BYTES
-from nextscale.pipelines.sources.media_files import LFS_POINTER
+from nextscale.pipelines.sources.media_files import LFS_POINTER, LFS_PROBLEM
 from nextscale.pipelines.sources.records import Row, failure
 from nextscale.pipelines.sources.source import Source
 
@@ -333,7 +333,7 @@ def read_sidecar(source: Source, name: str, content: bytes | BaseException) -> N
         if len(content) > MAX_ROW_BYTES:
             raise ValueError(f"has more than {MAX_ROW_BYTES:,} bytes")
         if content.startswith(LFS_POINTER):
-            raise ValueError("is only a pointer of Git LFS: run `git lfs pull` there")
+            raise ValueError(LFS_PROBLEM)
         text = decode_text(content, source.encoding)
         if name.lower().endswith(".json"):
             return _parse_json_sidecar(source, text)

@@ -87,9 +87,11 @@ class GivenChoicesInput(_ChoicesInput):
 
     condition: str | None = None  # The validated SQL of `Captions.keep_given_if`.
     text_conditions: tuple[str, ...] = ()  # The validated SQL that each further caption must meet.
-    first_conditions: tuple[str, ...] = ()  # Those that a kept sample's first caption may fail.
+    # A sample is kept although its first caption fails these, if a further caption passes.
+    first_conditions: tuple[str, ...] = ()
     routes: tuple[Style, ...] = ()  # The styles that have a validated condition `when`.
-    condition_scores: ScoreColumns = field(default_factory=ScoreColumns)  # The scores in all three.
+    # These are the scores that any of the conditions above reads.
+    condition_scores: ScoreColumns = field(default_factory=ScoreColumns)
     caption_scores: frozenset[str] = frozenset()  # The scores that only describe the first caption.
     duplicates: tuple[TableRecord, ...] = ()  # The tables of duplicates that the conditions read.
     duplicate_rules: tuple[str, ...] = ()  # A row that only these reject passes on its captions.
