@@ -4,6 +4,7 @@ Gopher's measures count words, so they miss loops in languages without spaces. T
 passage that only occurs twice, as in a chat whose answer quotes its question.
 """
 
+import re
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -19,6 +20,10 @@ from nextscale.operators.web import web_page
 _PASSAGE = 24  # The length of the compared passages, in letters and digits.
 _MIN_OCCURRENCES = 3
 _MIN_LENGTH = 100  # A shorter message counts as this long, so that "hahaha…" rejects no chat.
+# The numbers of a list, such as `1.`, `(2)`, `三、` and `第四步`, would interrupt its short items.
+_NUMERAL = r"[\d一二三四五六七八九十]{1,3}"
+_END = r"[.:)、\uff09\uff0e\uff1a]"  # The escapes are the wide forms of the first three.
+_ITEM_NUMBER = re.compile(rf"第{_NUMERAL}|(?<![\d.]){_NUMERAL}{_END}(?!\d)|[①-⑳]")
 
 
 @dataclass(frozen=True)
@@ -27,7 +32,8 @@ class Loops(Operator):
 
     A passage has 24 letters or digits, and its first occurrence does not count. A sentence that is
     written 3 times thus scores 0.67, and ordinary texts score below 0.2. Formulas and blocks of
-    code do not count as repetition. A chat has the score of its worst message.
+    code do not count as repetition, and the numbers of a list's items are ignored. A chat has the
+    score of its worst message.
     """
 
     modalities: ClassVar[tuple[str, ...]] = ("text", "web", "conversation")
@@ -35,7 +41,7 @@ class Loops(Operator):
     writes: ClassVar[pa.Schema] = make_schema(
         column("loop_fraction", pa.float32(), "0..1", "The letters and digits that are in loops.")
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         def measure(data: pa.Scalar) -> dict[str, float]:
@@ -60,6 +66,7 @@ def loop_fraction(text: str) -> float:
     """Return the score of `Loops` for one message."""
     from nextscale.operators.text import words  # This imports Numba.
 
+    text = _ITEM_NUMBER.sub("", text)
     prose = words.select_alphanumeric(without_notation(text))
     num_looping = words.count_looping(prose, _PASSAGE, _MIN_OCCURRENCES)
     if not num_looping:

@@ -19,6 +19,17 @@ def test_a_loop_counts_without_its_first_passage(passage):
     assert loop_fraction(passage * 60) == pytest.approx(59 / 60, abs=0.01)
 
 
+@pytest.mark.parametrize("number", ["{}. ", "({})", "{}、", "第{}步"])
+@pytest.mark.parametrize("numerals", [range(1, 11), "一二三四五六七八九十"])
+def test_the_numbers_of_a_list_do_not_hide_a_loop(number, numerals):
+    text = "\n".join(f"{number.format(numeral)}多喝水并且早点休息。" for numeral in numerals)
+    assert loop_fraction(text) > 0.8
+
+
+def test_a_table_of_numbers_is_no_loop():
+    assert loop_fraction("\n".join(f"{a} times 7 equals {a * 7}." for a in range(40))) == 0
+
+
 def test_prose_a_quotation_and_code_are_no_loops():
     assert loop_fraction(PROSE) == loop_fraction(SENTENCE * 2) == 0
     assert loop_fraction(f"Like this:\n```\n{SENTENCE * 20}\n```") == 0
