@@ -11,7 +11,17 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.quality import cameras, crawls, edits, events, images, neighbours, tones, videos
+from benchmarks.quality import (
+    cameras,
+    crawls,
+    edits,
+    events,
+    images,
+    neighbours,
+    tones,
+    veils,
+    videos,
+)
 from nextscale.infra.errors import ConfigError
 
 
@@ -22,7 +32,7 @@ def main() -> None:
     parser.add_argument("checkouts", type=Path)
     parser.add_argument("work", type=Path)
     parser.add_argument("--split", choices=("tune", "test"), default="test")
-    names = ("images", "tones", "crawls", "videos", "events", "cameras", "neighbours", "edits")
+    names = "images tones veils crawls videos events cameras neighbours edits".split()
     parser.add_argument("--only", choices=names)
     parser.add_argument("--no-captions", action="store_true", help="Do not caption the clips.")
     options = parser.parse_args()
@@ -35,6 +45,8 @@ def main() -> None:
             results += images.measure(options.checkouts, work, options.split)
         if options.only in (None, "tones"):
             results += tones.measure(options.checkouts, work, options.split)
+        if options.only in (None, "veils"):
+            results += veils.measure(options.checkouts, work, options.split)
         if options.only in (None, "crawls"):
             results += crawls.measure(options.checkouts, work, options.split)
         if options.only in (None, "videos"):

@@ -54,7 +54,7 @@ decide:
     - {name: blurred, keep: "clarity > 0.3"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: shaken, keep: "camera_shake - clarity < 0.18 OR image_type != 'photo'"}
-    - {name: veiled, keep: "tonal_range >= 110 OR image_type != 'photo'"}   # Haze or a faded scan.
+    - {name: veiled, keep: "tonal_range >= 110 OR image_type != 'photo'"}   # Dense haze.
     - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The thresholds suit SigLIP 2.
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: collage, keep: "collage < 0.3 OR image_type != 'photo'"}

@@ -42,7 +42,7 @@ decide:
     - {name: lone_logo, keep: "lone_logo < 0.45"}
     - {name: screenshot, keep: "screenshot < 0.2"}     # Includes slides, charts and pages of text.
     - {name: advert, keep: "advert < 0.2"}
-    - {name: veiled, keep: "tonal_range >= 110 OR image_type != 'photo'"}   # Haze or a faded scan.
+    - {name: veiled, keep: "tonal_range >= 110 OR image_type != 'photo'"}   # Dense haze.
     - {name: tiled_watermark, keep: "tiled_watermark < 0.38"}
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: collage, keep: "collage < 0.45"}
