@@ -47,7 +47,8 @@ def write_catalog(storage: Storage) -> str:
     # Only the view of the outcomes knows which of their parts are outdated.
     tables = catalog.table_paths(storage, set(Tables) - {Tables.OUTCOMES})
     records = {table: load_record(storage, table) for table in tables}
-    contested = _find_contested({table: record for table, record in records.items() if record})
+    complete = {table: record for table, record in records.items() if record}
+    contested = _find_contested(complete)
     for table, record in records.items():
         link_current_parts(storage, table, None if table in contested else record)
 
@@ -55,7 +56,7 @@ def write_catalog(storage: Storage) -> str:
         if follow_sources(storage, tag) or not _names_workspace(storage, tag):
             write_tag_catalog(storage, tag)
 
-    views = catalog.make_views(storage)
+    views = _refuse_ambiguous(storage, catalog.make_views(storage), complete)
     definitions = _define_views(storage, [view.statement for view in views])
     previous = ""
     with suppress(FileNotFoundError):
@@ -78,13 +79,7 @@ def _find_contested(records: Mapping[str, TableRecord]) -> set[str]:
 
     The folder of such a table would show the rows of whichever recipe has run last.
     """
-    settings_in_use = defaultdict(set)
-    for table, record in records.items():
-        if Tables.DECISIONS.includes(table):
-            for input_table, settings in record.inputs.items():
-                settings_in_use[input_table].add(settings)
-    contested = {table for table, settings in settings_in_use.items() if len(settings) > 1}
-
+    contested = set(_list_shared(records))
     for table in filter(Tables.TOKENS.includes, records):
         dataset, level, _ = split_level(parse_table(table).name)
         documents = records.get(Tables.DOCUMENTS.of(dataset))
@@ -94,6 +89,38 @@ def _find_contested(records: Mapping[str, TableRecord]) -> set[str]:
         if documents.metadata.get("level") not in (level, None):
             contested.add(documents.table)
     return contested
+
+
+def _list_shared(records: Mapping[str, TableRecord]) -> dict[str, set[str]]:
+    """Return the settings of each table that the datasets' decisions have read with several."""
+    settings_in_use = defaultdict(set)
+    for table, record in records.items():
+        if Tables.DECISIONS.includes(table):
+            for input_table, settings in record.inputs.items():
+                settings_in_use[input_table].add(settings)
+    return {table: settings for table, settings in settings_in_use.items() if len(settings) > 1}
+
+
+def _refuse_ambiguous(
+    storage: Storage, views: Sequence[View], records: Mapping[str, TableRecord]
+) -> list[View]:
+    """Let the view of a table fail if datasets have computed its values in different ways."""
+    guards = {}
+    for table, all_settings in sorted(_list_shared(records).items()):
+        versions = (load_record(storage, table, settings) for settings in all_settings)
+        if len({version.row_spec for version in versions if version}) > 1:
+            kind, _, group = parse_table(table)
+            message = (
+                f"datasets with different settings share {table}: use the view `results` or "
+                "`nextscale sql RECIPE`, or run the recipe that is outdated"
+            )
+            guards[f"{kind}_{group}" if group else kind] = f"error({literal(message)})"
+    return [
+        View(view.name, f"SELECT * FROM ({view.sql}) WHERE {guards[view.name]}")
+        if view.name in guards
+        else view
+        for view in views
+    ]
 
 
 def _names_workspace(storage: Storage, tag: str) -> bool:

@@ -103,6 +103,11 @@ def test_a_table_that_datasets_use_in_different_versions_cannot_be_read(tmp_path
         save_record(storage, TableRecord(f"decisions/{dataset}", "", "", "", (), inputs=inputs))
         write_catalog(storage)
 
+    def count_in_catalog() -> int:
+        with duckdb.connect() as con:
+            con.execute(storage.read("catalog.sql").decode())
+            return con.sql("SELECT count(*) FROM labels").fetchall()[0][0]
+
     # Neither a changed setting nor a second dataset with the same setting is a conflict.
     for dataset, value in ("a", 1), ("a", 2), ("b", 2):
         run(dataset, value)
@@ -111,9 +116,12 @@ def test_a_table_that_datasets_use_in_different_versions_cannot_be_read(tmp_path
     run("b", 3)
     with pytest.raises(pa.ArrowInvalid, match=NOTICE):
         pd.read_parquet(storage.path("labels/d"))
+    with pytest.raises(duckdb.Error, match="different settings share labels/d: use the view"):
+        count_in_catalog()
 
     run("a", 3)
     assert shown(storage) == [0, 3]
+    assert count_in_catalog() == 2
 
 
 def test_documents_with_several_levels_cannot_be_read(tmp_path: Path) -> None:
