@@ -17,6 +17,7 @@ from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_page import parse
 from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
+from nextscale.pipelines.recipes.validation import check_pixel_level
 from nextscale.pipelines.sources.first_samples import (
     NOTED_SAMPLES,
     samples_to_check,
@@ -48,12 +49,8 @@ class ConversationRecipe(WebRecipe):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        level = self.tokenize.operator.level if self.tokenize else self.level
-        if level < self.level and self.documents.coordinates != "ignore":
-            raise ConfigError(
-                f"tokenize.operator.level is {level}, but coordinates in pixels refer to the "
-                f"documents of level {self.level}: set documents.level={level}"
-            )
+        if self.documents.coordinates != "ignore":
+            check_pixel_level(self.tokenize, self.level)
 
     @property
     def document_operator(self) -> WebDocument:

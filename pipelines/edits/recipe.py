@@ -22,6 +22,7 @@ from nextscale.pipelines.edits.layout import has_generated_outputs
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import Downloads, Generate, LevelDocuments, ScoreGroup
+from nextscale.pipelines.recipes.validation import check_pixel_level
 from nextscale.pipelines.sources.source import Source
 
 
@@ -81,6 +82,8 @@ class PairRecipe(Recipe):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.documents.coordinates == "pixels":
+            check_pixel_level(self.tokenize, self.level)
         names = [source.name for source in self.sources]
         for name in self.documents.crop:
             if name not in names:

@@ -33,6 +33,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.derived import with_threshold
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
+from nextscale.pipelines.recipes.validation import check_pixel_level
 
 AUTO = "auto"
 USELESS_CAPTION_RULE = "useless_caption"
@@ -147,6 +148,8 @@ class ImageRecipe(Recipe):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.documents.coordinates == "pixels":
+            check_pixel_level(self.tokenize, self.level)
         self._reject_useless_captions()
 
     def _reject_useless_captions(self) -> None:

@@ -61,6 +61,16 @@ def check_noise_variants(
         )
 
 
+def check_pixel_level(tokenize: Tokenize | None, level: int) -> None:
+    """Raise ConfigError if the tokens are smaller than the images that coordinates refer to."""
+    if tokenize and tokenize.operator.level < level:
+        raise ConfigError(
+            f"tokenize.operator.level is {tokenize.operator.level}, but coordinates in pixels "
+            f"refer to the documents of level {level}: "
+            f"set documents.level={tokenize.operator.level}"
+        )
+
+
 def check_level(tokenize: Tokenize | None, level: int | None) -> None:
     """Raise ConfigError if the tokens need larger images than the documents store."""
     if tokenize and level and tokenize.operator.level > level:
