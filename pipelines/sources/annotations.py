@@ -19,7 +19,7 @@ from nextscale.infra.text import AUTO, compose
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import file_name, without_prefix
 from nextscale.pipelines.sources.formats import numpy_arrays
-from nextscale.pipelines.sources.formats.csv import advise_on_header
+from nextscale.pipelines.sources.formats.csv import advise_on_header, refuse_r_layout
 from nextscale.pipelines.sources.formats.file_types import split_name, table_kind, table_suffix
 from nextscale.pipelines.sources.formats.metadata import caption_column, split_caption, to_json
 from nextscale.pipelines.sources.formats.tables import find_file, read_table, table_reader
@@ -172,6 +172,7 @@ def check_header(settings: Annotations, table: AnnotationTable) -> None:
     if table_kind(table.uri) != "csv" or table.file is None:
         return
     with suppress(*MISSING):  # The run reports a damaged file.
+        refuse_r_layout(table.reader, table.uri)
         advice = advise_on_header(table.reader, table.uri)
         records = itertools.islice(_read_records(settings, table), CHECKED_ROWS if advice else 0)
         if advice and all(find_value(row.values, settings.column)[1] is None for row in records):

@@ -229,6 +229,13 @@ class SourceStorage(Storage):
         _, _, version = self._locate(uri)
         return version
 
+    def has_guessed_name(self, uri: str) -> bool:
+        """Return whether a file is in a ZIP archive, and has a name in an unknown code page."""
+        if uri.isascii() or not _ZIP_MEMBER.fullmatch(uri):
+            return False
+        stored, member, version = self._locate(uri)
+        return not member.isascii() and _open_zip(self, stored, version).has_guessed_names
+
     def stored_size(self, uri: str) -> int:
         """Return the size of a file or ZIP member in bytes, as a listing reports it."""
         stored, member, version = self._locate(uri)
@@ -348,6 +355,8 @@ class _Zip:
 
         members = [member for member in self.archive.infolist() if not member.is_dir()]
         names = _decode_names(members, encoding)
+        self.has_guessed_names = names is None
+        names = names or [member.filename for member in members]  # This is ZIP's code page 437.
         for name, member in zip(names, members, strict=True):
             check_member(name)
             is_encrypted = member.flag_bits & 1
@@ -385,8 +394,8 @@ def _refuse_volume(file: BinaryIO) -> None:
         raise ArchiveError(f"it is the last of several volumes: {JOIN_VOLUMES}")
 
 
-def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str]:
-    """Return the names in UTF-8 or in ``encoding``, or else in ZIP's code page 437.
+def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str] | None:
+    """Return the names in UTF-8 or in ``encoding``, or None if they are in another code page.
 
     Info-ZIP and macOS write UTF-8 without its flag, and Windows writes its own code page.
     """
@@ -402,7 +411,7 @@ def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str
     for codec in codecs:
         with suppress(UnicodeError):
             return [decode(member, codec) for member in members]
-    return [member.filename for member in members]
+    return None
 
 
 @lru_cache(maxsize=8)

@@ -1,4 +1,4 @@
-"""What the rows of each part of `samples` state about splits, faces and the files that they name.
+"""What the rows of each part of `samples` state about splits, faces, captions and named files.
 
 Each run needs these facts before it can tell which tables are up to date. They are therefore stored
 beside the table, and only new parts are read.
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import WORKSPACE, digest
+from nextscale.infra.schema import SOURCE_TEXTS, WORKSPACE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import FACTS
 from nextscale.infra.tables.records import TableRecord
@@ -21,6 +21,7 @@ from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.media_files import outside_error, path_of
+from nextscale.pipelines.sources.missing_marks import find_marked
 from nextscale.pipelines.sources.selection import OTHER_FOLDER, split_of_sample, split_of_table
 from nextscale.pipelines.sources.source import Source
 
@@ -40,6 +41,7 @@ class PartFacts(NamedTuple):
     suffixes: list[str]  # The extensions of these files.
     named_like_split: str  # A folder, such as `Val`, whose name alone would leave out a row.
     has_train: bool  # Whether a folder, table, tar or field `split` is called train.
+    has_marks: bool  # Whether some caption is a mark such as `NA` (see `missing_marks`).
 
 
 def load_facts(
@@ -65,7 +67,7 @@ def load_facts(
 
 
 def _read_facts(storage: Storage, source: Source, path: str) -> PartFacts:
-    rows = storage.read_table(path, [*SPLIT_COLUMNS, "error"])
+    rows = storage.read_table(path, [*SPLIT_COLUMNS, "caption", SOURCE_TEXTS, "error"])
     rows = rows.filter(rows["error"].is_null())
     splits = _split_by_field(rows)
     by_folder = _find_other_folders(rows, splits)
@@ -85,6 +87,7 @@ def _read_facts(storage: Storage, source: Source, path: str) -> PartFacts:
         suffixes=sorted({posixpath.splitext(file)[1] for file in files})[:MAX_FOLDERS],
         named_like_split=next(iter(by_folder.values()), ""),
         has_train="train" in splits.values() or _has_train_name(rows),
+        has_marks=bool(find_marked(rows)),
     )
 
 

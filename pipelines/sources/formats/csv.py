@@ -36,6 +36,7 @@ from nextscale.pipelines.sources.formats.text_tables import (
     MAX_TITLE_LINES,
     TextRow,
     describe_long_line,
+    explain_r_layout,
     guess_header_line,
 )
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
@@ -71,6 +72,7 @@ def list_entries(
     if tables:
         non_empty = [table for table in tables if table.size_bytes]
         uri = min(non_empty or tables).uri
+        refuse_r_layout(source, uri)
         with source.storage.open(uri, AHEAD_BYTES) as file:
             header = next(read_cells(file, uri, source)).cells
         try:
@@ -86,15 +88,26 @@ def list_entries(
     return pieces
 
 
+def refuse_r_layout(source: Source, uri: str) -> None:
+    """Raise WrongSchemaError if a table starts with a header of R's `write.table`."""
+    if source.column_names or source.header_line > 1:
+        return
+    if problem := explain_r_layout(_read_head(source, uri)):
+        raise WrongSchemaError(f"{uri} cannot be read, because {problem}")
+
+
+def _read_head(source: Source, uri: str) -> list[str]:
+    with source.storage.open(uri, AHEAD_BYTES) as file:
+        return list(itertools.islice(read_lines(file, source.encoding), MAX_TITLE_LINES))
+
+
 def advise_on_header(source: Source, uri: str) -> str:
     """Return the line to add to the recipe if a table's first row is not its header, or else ""."""
     if table_kind(uri) != "csv" or source.column_names:
         return ""
     with source.storage.open(uri, AHEAD_BYTES) as file:
-        head = list(itertools.islice(read_lines(file, source.encoding), MAX_TITLE_LINES))
-        file.seek(0)
         cells = next(read_cells(file, uri, source)).cells
-    number = guess_header_line(head)
+    number = guess_header_line(_read_head(source, uri))
     if any(map(is_web_address, cells)):  # Conceptual Captions has such tables.
         names = ", ".join("url" if is_web_address(cell) else "caption" for cell in cells[:20])
         return f"{uri} has no header: name its columns, as in `column_names: [{names}]`"

@@ -249,8 +249,21 @@ def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
 
     # If the table is damaged, a file's row may be among the unreadable ones.
     problems = notes["problem"].filter(notes["key"].is_null())[:1].to_pylist()
-    missing = Note(problem=next(iter(problems), None))
-    return {uri: _join_rows(source, rows[key] or [missing]) for uri, key in keys.items()}
+    problem = next(iter(problems), None)
+    return {
+        uri: _join_rows(source, rows[key] or [Note(problem=problem or _explain_name(source, uri))])
+        for uri, key in keys.items()
+    }
+
+
+def _explain_name(source: Source, uri: str) -> str | None:
+    """Return the problem of a file without a row, if its name may have been decoded wrongly."""
+    if not source.storage.has_guessed_name(uri):
+        return None
+    return (
+        f"{uri} has no row in the table, and its name is in an unknown code page: unpack the "
+        "archive, or set the source's `encoding` if the table is in this code page too"
+    )
 
 
 def _join_rows(source: Source, notes: list[Note]) -> Note:

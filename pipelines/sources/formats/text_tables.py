@@ -36,6 +36,7 @@ _QUOTED_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:[^"]|"")*+"(?![^\t\r\n])')
 # Among stray quotes, a quoted cell with both a tab and a line break is more likely two rows.
 _PLAIN_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:(?:[^"\t]|"")*+|(?:[^"\r\n]|"")*+)"(?![^\t\r\n])')
 _DOUBLED_QUOTE = re.compile(rf'[^{DELIMITERS}\r\n]""|""[^{DELIMITERS}\r\n]')  # No empty cell.
+_SPACED_NAMES = re.compile(rf'"[^"{DELIMITERS}]+"(?: "[^"{DELIMITERS}]+")+\s*')
 _LONE_BACKSLASH = re.compile(r'(\\["\\])|\\')
 
 
@@ -137,6 +138,24 @@ def guess_header_line(head: list[str]) -> int:
             are_names = all(len(cell.split()) <= _MAX_NAME_WORDS for cell in cells)
             return number if position and are_names and delimiter in following else 1
     return 1
+
+
+def explain_r_layout(head: list[str]) -> str:
+    """Return the problem and its fix if a file's first lines are of R's `write.table`, or else "".
+
+    By default, it separates quoted cells by spaces, and its header has no cell for the row numbers.
+    """
+    rows = [row.cells for row in read_rows(iter(head)) if row.cells]
+    has_row_numbers = len(rows) > 1 and all(
+        len(cells) == len(rows[0]) + 1 and cells[0].isdecimal() for cells in rows[1:]
+    )
+    if head and _SPACED_NAMES.fullmatch(head[0]):
+        problem = "its cells are separated by spaces"
+    elif has_row_numbers:
+        problem = "its header lacks a cell for the row numbers"
+    else:
+        return ""
+    return f"{problem}, as by R's `write.table`: save it with `write.csv` as a .csv file"
 
 
 def _choose_dialect(sample: list[str], delimiter: str, width: int) -> _Dialect:

@@ -54,6 +54,7 @@ from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.unit_reader import set_column
 from nextscale.pipelines.sources.labels import read_labels, save_labels
 from nextscale.pipelines.sources.listing import list_source
+from nextscale.pipelines.sources.missing_marks import remove_marks
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.stages.context import Run
@@ -367,7 +368,8 @@ class AmendedSamples(Table):
             parts.append(replace(part, file=file, fingerprint=fingerprint, version=version))
             if not is_finished(file, existing):
                 target = f"{self.table}/{file}"
-                tasks.append((storage, self.samples.path(number), target, overrides, state))
+                path = self.samples.path(number)
+                tasks.append((storage, self.state.source, path, target, overrides, state))
         list(parallel_map(_write_amended, tasks))
 
         unused = {"problems": problems, "lost_labels": lost_labels}
@@ -390,10 +392,17 @@ class AmendedSamples(Table):
 
 
 def _write_amended(
-    storage: Storage, source: str, target: str, overrides: Mapping[str, Override], state: PartState
+    storage: Storage,
+    source: Source,
+    path: str,
+    target: str,
+    overrides: Mapping[str, Override],
+    state: PartState,
 ) -> None:
     """Write a part of `samples` with its amendments, and then the digests of its rows."""
-    rows = leave_out_other_splits(storage.read_table(source), state)
+    rows = leave_out_other_splits(storage.read_table(path), state)
+    if state.has_marks:
+        rows = remove_marks(source, rows)
     positions = pc.index_in(rows["sample_id"], pa.array(list(overrides), pa.string()))
     decisions = pa.array([override.decision for override in overrides.values()], pa.string())
     captions = pa.array([override.caption for override in overrides.values()], pa.string())
@@ -408,9 +417,9 @@ def _write_amended(
         rows = rows.append_column(column, values)
     storage.write_part(target, rows, rows.schema, "sample_id")
     if state.versions is None:
-        storage.write(path_of(target), storage.read(path_of(source)))
+        storage.write(path_of(target), storage.read(path_of(path)))
         return
-    digests = read_row_inputs(storage, source)
+    digests = read_row_inputs(storage, path)
     versions = pa.array(digests[CONTENT_DIGEST].to_numpy() ^ state.versions)
     metadata = digests.schema.metadata
     write_row_inputs(storage, target, set_column(digests, CONTENT_DIGEST, versions), metadata)

@@ -1,6 +1,7 @@
 """What a source says about its samples besides their rows: splits, and versions of named files.
 
 Neither follows from the file that has a row, so both amend the indexed samples (see `overrides`).
+The same amendment removes the marks for missing captions from an older index.
 """
 
 from collections.abc import Mapping, Sequence
@@ -42,12 +43,14 @@ class PartState(NamedTuple):
     skips_other_split: bool = False  # Whether the field `split` leaves rows out.
     listed: Sequence[int] = ()  # The rows that a list leaves out.
     versions: NDArray[np.uint64] | None = None  # Each row's hash of the versions of its files.
+    has_marks: bool = False  # Whether some captions are marks such as `NA`.
 
     @property
     def identity(self) -> list[str]:
         """Texts for fingerprints. There are none if no row changes."""
         texts = ["other split"] if self.skips_other_split else []
         texts += [repr(sorted(self.listed))] if self.listed else []
+        texts += ["marks"] if self.has_marks else []
         return texts if self.versions is None else [*texts, digest(self.versions.tobytes().hex())]
 
 
@@ -68,6 +71,7 @@ class SourceState:
         """Texts for fingerprints. There are none if no row can change."""
         texts = ["other split"] if self._skips_other_split else []
         texts += map(repr, self.lists)
+        texts += ["marks"] if any(item.has_marks for item in self.facts) else []
         if self._names_files:
             texts.append(digest(*map("|".join, sorted(self.versions.items()))))
         return texts
@@ -103,6 +107,7 @@ class SourceState:
             self._skips_other_split and facts.has_other_split,
             self._listed[number] if self.lists else (),
             self._hash_versions(number) if facts.folders and self._names_files else None,
+            facts.has_marks,
         )
 
     def _hash_versions(self, number: int) -> NDArray[np.uint64] | None:

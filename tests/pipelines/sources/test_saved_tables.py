@@ -15,6 +15,9 @@ import pytest
 import yaml
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables.names import FACTS
+from nextscale.pipelines.sources import part_facts
+from nextscale.pipelines.sources.formats import metadata
 from nextscale.pipelines.sources.formats.metadata import read_sidecar
 from nextscale.pipelines.sources.formats.small_tables import read_user_table
 from nextscale.pipelines.sources.listing import list_source
@@ -243,6 +246,55 @@ def test_names_without_the_flag_for_utf8_are_decoded(name, codec, settings, work
     [row] = index(workspace, source).to_pylist()
     assert (row["key"], row["caption"]) == (f"a.zip/{name}", "A barn")
     assert source.storage.read(row["uri"]) == IMAGE_A
+
+
+def test_a_name_in_an_unknown_code_page_does_not_lose_its_caption_in_silence():
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("xxxx.png", IMAGE_A)
+        archive.writestr("metadata.csv", "file_name,text\n照片.png,一只橘猫")
+    Path("data/a.zip").write_bytes(file.getvalue().replace(b"xxxx", "照片".encode("gbk")))
+    assert "unknown code page: unpack the archive" in curate(status=2)
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("t.txt", '"file_name" "text"\n"1" "a.png" "A big red barn stands here."\n'),
+        ("t.csv", '"file_name" "text"\n"a.png" "A big red barn stands here."\n'),
+        ("t.tsv", "file_name\ttext\n1\ta.png\tA big red barn stands here.\n"),
+        ("metadata.csv", '"file_name","text"\n"1","a.png","A big red barn stands here."\n'),
+    ],
+)
+def test_the_layouts_of_write_table_are_named(name, content):
+    save_image("data/a.png", 0)
+    Path("data", name).write_text(content)
+    advice = "R's `write.table`: save it with `write.csv`"
+    with pytest.raises(ConfigError, match=advice):
+        init()
+    if name != "t.txt":
+        assert advice in curate({"kind": "folder" if "metadata" in name else "csv"}, status=2)
+
+
+def test_marks_leave_an_older_index_although_no_file_has_changed(monkeypatch):
+    cells = ["NA", "A boat", ["NULL", "A barn"], ["A cat", "nan", "A kitten"]]
+    rows = [{"image": f"{number}.png", "text": cell} for number, cell in enumerate(cells)]
+    for number, row in enumerate(rows):
+        save_image(f"data/{row['image']}", number)
+    Path("data/t.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    with monkeypatch.context() as older:
+        older.setattr(metadata, "MISSING_MARKS", frozenset())
+        older.setattr(part_facts, "find_marked", lambda _: [])
+        curate({"kind": "jsonl"})
+    assert ("0.png", "NA") in select(CAPTIONS)
+    Path("workspace/samples/data", FACTS, "parts.json").unlink()  # Older facts have other keys.
+    computed = "SELECT count(*) FROM runs WHERE rows_computed > 0 AND \"table\" SIMILAR TO 's.*'"
+    num_indexed_or_scored = select(computed)
+
+    curate({"kind": "jsonl"})
+    assert [caption for _, caption in select(CAPTIONS)] == [None, "A boat", "A barn", "A cat"]
+    assert select("SELECT text FROM texts") == ["A barn", "A boat", "A cat", "A kitten"]
+    assert select(computed) == num_indexed_or_scored
 
 
 def test_the_volumes_of_an_archive_are_named():

@@ -29,7 +29,11 @@ from nextscale.pipelines.sources.formats.jsonl import ORIENT_ADVICE
 from nextscale.pipelines.sources.formats.metadata import SIDECARS
 from nextscale.pipelines.sources.formats.tables import read_table, table_reader
 from nextscale.pipelines.sources.formats.tar_records import ImageLocation
-from nextscale.pipelines.sources.formats.text_tables import MAX_TITLE_LINES, guess_header_line
+from nextscale.pipelines.sources.formats.text_tables import (
+    MAX_TITLE_LINES,
+    explain_r_layout,
+    guess_header_line,
+)
 from nextscale.pipelines.sources.listing import refuse_lfs_pointers
 from nextscale.pipelines.sources.records import File, Record
 from nextscale.pipelines.sources.selection import select_files
@@ -293,14 +297,18 @@ class Survey:
         """Return the ways in which a file can be read as a table."""
         if table_suffix(file.uri) == "json":
             return self._read_json(file)
-        if table_kind(file.uri) == "list":
-            return [self._read_list(file)]
-        return [self._read_csv(file) if table_kind(file.uri) == "csv" else self._read(file)]
-
-    def _read_csv(self, file: File) -> TableHead:
-        """Read a CSV or TSV file, which may have a title above its header, or no header."""
+        kind = table_kind(file.uri)
+        if kind not in ("csv", "list"):
+            return [self._read(file)]
         with self.source.storage.open(file.uri) as stream:
             head = stream.read(_HEAD_BYTES)
+        lines = list(itertools.islice(read_lines(io.BytesIO(head)), MAX_TITLE_LINES))
+        if problem := explain_r_layout(lines):
+            return self._note_unreadable(file, head, problem)
+        return [self._read_csv(file, head, lines) if kind == "csv" else self._read_list(file)]
+
+    def _read_csv(self, file: File, head: bytes, lines: list[str]) -> TableHead:
+        """Read a CSV or TSV file, given its start. It may have a title, or no header."""
         header = next(read_cells(io.BytesIO(head), file.uri, TableOptions())).cells
         names = [cell for cell in header if re.search(_EXTENSION, cell, re.IGNORECASE)]
         if any(map(self.is_file_name, names)) or any(map(is_web_address, header)):
@@ -309,7 +317,6 @@ class Survey:
             return self._read_list(file)
 
         table = self._read(file)
-        lines = list(itertools.islice(read_lines(io.BytesIO(head)), MAX_TITLE_LINES))
         header_line = guess_header_line(lines)
         if header_line == 1:
             return table
@@ -341,11 +348,15 @@ class Survey:
         return [whole, *tables] if has_uniform_rows and "value" not in whole.names else tables
 
     def _note_orient(self, file: File, head: bytes, orient: str) -> list[TableHead]:
-        """Add a JSON file that starts with ``head`` to `unreadable`, and return no tables."""
-        note = f'{file.uri} cannot be read, because it has the layout of `orient="{orient}"`'
-        strings = re.findall(r'"((?:[^"\\]|\\.)*+)"?', decode_or_escape(head))
+        problem = f'it has the layout of `orient="{orient}"`: {ORIENT_ADVICE}'
+        return self._note_unreadable(file, head, problem)
+
+    def _note_unreadable(self, file: File, head: bytes, problem: str) -> list[TableHead]:
+        """Add a file that starts with ``head`` to `unreadable`, and return no tables."""
+        start = decode_or_escape(head)
+        strings = re.findall(r'"((?:[^"\\]|\\.)*+)"?', start) or re.split("[\t\n]", start)
         has_sentences = any(is_sentence(text) or "\\u" in text for text in strings)
-        self.unreadable[f"{note}: {ORIENT_ADVICE}"] = has_sentences
+        self.unreadable[f"{file.uri} cannot be read, because {problem}"] = has_sentences
         return []
 
     def _read_list(self, file: File) -> TableHead:
