@@ -5,14 +5,15 @@ with ``top`` needs one value for each image, and a rule that only reads ``metada
 image itself, so both judge it with its first caption.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from nextscale.infra.schema import SOURCE_TEXT_SCORES, SOURCE_TEXTS
+from nextscale.infra.sql.queries import quote
 from nextscale.infra.sql.results import score_names
 from nextscale.infra.sql.texts import metadata_of_text
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.rules import CAPTION_SCORES, Rule
-from nextscale.pipelines.decisions.values import unread_sql, value_sql
+from nextscale.pipelines.decisions.values import columns_of, unread_sql, value_sql
 
 
 def list_versions(rules: Sequence[Rule], parts: Sequence[ScoredPart]) -> list[str]:
@@ -38,18 +39,39 @@ def _may_matter(rules: Sequence[Rule], parts: Sequence[ScoredPart]) -> bool:
 
 
 def _has_usable_caption_sql(rules: Sequence[Rule], part: ScoredPart) -> str:
-    """Return SQL for whether a further caption passes, with its own scores and metadata."""
-    conditions = ["_number > 1", "_text.weight > 0"]
-    for rule in rules:
-        if rule.keep and (rule.judges_caption or "metadata" in rule.columns):
-            conditions += [value_sql(rule.keep), f"NOT {unread_sql(rule.keep)}"]
+    """Return SQL for whether a further caption passes all conditions that depend on it."""
+    conditions = [
+        rule.keep
+        for rule in rules
+        if rule.keep and (rule.judges_caption or "metadata" in rule.columns)
+    ]
+    has_scores = any(SOURCE_TEXT_SCORES in score_names(record) for record in part.groups)
+    return f"len({usable_sql(conditions, has_scores=has_scores)}) > 0"
 
-    values = {"caption": "_text.text", "metadata": metadata_of_text("_text")}
-    if any(SOURCE_TEXT_SCORES in score_names(record) for record in part.groups):
+
+def usable_sql(
+    conditions: Sequence[str], *, has_scores: bool, unknown_scores: Collection[str] = ()
+) -> str:
+    """Return SQL for the list of an image's further captions that meet all ``conditions``.
+
+    Each caption is judged with its own text, metadata and scores.
+
+    Args:
+        conditions: Validated SQL over the columns of a sample.
+        has_scores: Whether the column `SOURCE_TEXT_SCORES` exists.
+        unknown_scores: The scores of the first caption. Others lack them, and so fail their rules,
+            except for the `CAPTION_SCORES` if ``has_scores`` is true.
+    """
+    values = dict.fromkeys(map(str.lower, unknown_scores), "NULL")
+    if has_scores:
         values |= {name: f"{SOURCE_TEXT_SCORES}[_number].{name}" for name in CAPTION_SCORES}
+    values |= {"caption": "_text.text", "metadata": metadata_of_text("_text")}
 
+    tests = ["_number > 1", "_text.weight > 0"]
+    for condition in conditions:
+        tests += [value_sql(condition), f"NOT {unread_sql(condition)}"]
+    passes = " AND ".join(tests)
     # The parameter of a lambda hides the column of the same name, which has the first caption.
-    passes = " AND ".join(conditions)
-    for name, value in values.items():
-        passes = f"list_transform([{value}], lambda {name}: {passes})[1]"
-    return f"list_contains(list_transform({SOURCE_TEXTS}, lambda _text, _number: {passes}), true)"
+    for name in sorted(set().union(*map(columns_of, conditions)).intersection(values)):
+        passes = f"list_transform([{values[name]}], lambda {quote(name)}: {passes})[1]"
+    return f"list_filter({SOURCE_TEXTS}, lambda _text, _number: {passes})"

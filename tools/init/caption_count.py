@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from nextscale.infra.draws import Purpose, derive_seed
+from nextscale.infra.schema import SOURCE_TEXTS
 from nextscale.operators.vlm.caption_checks import failed_checks
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import has_faces
@@ -30,6 +31,7 @@ class CaptionCount(NamedTuple):
     num_junk: int = 0  # The captions that fail a check, such as file names.
     is_complete: bool = False  # Whether all samples were counted.
     other_fields: tuple[str, ...] = ()  # The metadata fields that may contain better captions.
+    has_several: bool = False  # Whether some sample has more than one caption.
     has_faces: bool = False  # Whether the metadata has bounding boxes of faces.
     fields: frozenset[str] = frozenset()  # The names of all fields of the metadata.
     size_bytes: int = 0  # The size of all listed files, without the media that tables refer to.
@@ -79,6 +81,7 @@ def count_captions(source: Source) -> CaptionCount:
         num_junk=len(captions) - num_usable,
         is_complete=is_complete,
         other_fields=tuple(suggestions[:MAX_FIELDS]),
+        has_several=any(len(sample.get(SOURCE_TEXTS) or ()) > 1 for sample in samples),
         has_faces=has_faces(samples),
         fields=frozenset(all_fields),
         size_bytes=sum(file_sizes.values()),
@@ -95,6 +98,7 @@ def add_counts(counts: Sequence[CaptionCount]) -> CaptionCount:
         num_junk=sum(count.num_junk for count in counts),
         is_complete=all(count.is_complete for count in counts),
         other_fields=tuple(other_fields)[:MAX_FIELDS],
+        has_several=any(count.has_several for count in counts),
         has_faces=any(count.has_faces for count in counts),
         fields=frozenset.intersection(*(count.fields for count in counts)),
         size_bytes=sum(count.size_bytes for count in counts),

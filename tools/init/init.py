@@ -386,8 +386,8 @@ def _adapt_to_captions(
         if count.num_missing or captions or has_clips:
             note += f": {outcome}"
         notes.append(note)
-    judges_captions = options.is_crawl and options.has_encoder and not options.is_paper
-    if judges_captions and options.has_given_captions:
+    can_judge = options.has_encoder and options.has_given_captions and not options.is_paper
+    if can_judge and (options.is_crawl or (options.has_captioner and options.has_several_captions)):
         outcome = "are rejected. For a model to rewrite them instead, use --captions"
         if options.has_captioner:
             outcome = "are rewritten too"
@@ -452,7 +452,8 @@ def _adapt_images(
         num_rewritten = USELESS_FRACTION * count.num_usable if options.is_crawl else 0
         is_small = count.is_complete and count.num_missing + num_rewritten <= MAX_WRITTEN
         captions = lacks_many and is_small and options.has_encoder
-    options = replace(options, has_given_captions=count.num_usable > 0 or not lacks_many)
+    has_given = count.num_usable > 0 or not lacks_many
+    options = replace(options, has_given_captions=has_given, has_several_captions=count.has_several)
 
     if options.server:
         written = "new captions for all" if options.is_paper else "the missing ones"

@@ -40,6 +40,7 @@ class StarterOptions:
     # The YAML lines that name an OpenAI-compatible server and its model, if the user has one.
     server: tuple[str, ...] = ()
     has_given_captions: bool = True  # Whether any sample comes with a usable caption.
+    has_several_captions: bool = False  # Whether some image has more than one.
     allow_no_text: bool = False  # Whether images without a caption are kept.
     is_crawl: bool = False  # Whether the images come from the web, and need stricter rules.
     is_paper: bool = False  # Whether the recipe has the steps of the paper's section 5.2 or 5.4.
@@ -92,14 +93,20 @@ def _choose_captions(text: str, options: StarterOptions) -> str:
     can_judge = options.has_encoder and options.has_given_captions
     # A crawl's alt texts are judged first, so that a model only rewrites the useless ones.
     judges_alt_texts = can_judge and options.is_crawl
+    # The rules after a captioner only see an image's first caption.
+    judges_each = can_judge and options.has_captioner and options.has_several_captions
     if not judges_alt_texts and (options.has_captioner or not can_judge):
-        text = remove_entries(text, f"{_OPERATORS}.similarity", "decide.rules.wrong_caption")
+        text = remove_entries(text, "decide.rules.wrong_caption")
+        if not judges_each:
+            text = remove_entries(text, f"{_OPERATORS}.similarity")
 
     if options.has_captioner:
         text = copy_entries(text, _variant("captioner"), "captions")
         if options.server:
             text = copy_entries(text, _variant("server"), "captions.operator")
             text = remove_entries(text, "captions.pool")
+        unused = "captions.operator.keep_given" if judges_each else "captions.keep_given_if"
+        text = remove_entries(text, unused)
         if options.is_crawl:
             text = copy_entries(text, _variant("crawl"), "captions.rules")
         if not options.has_encoder:

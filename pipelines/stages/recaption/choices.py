@@ -23,11 +23,11 @@ from nextscale.infra.schema import (
     TEXT_CHOICES,
 )
 from nextscale.infra.sql.queries import connect_in_memory, quote
-from nextscale.infra.sql.texts import metadata_of_text
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS, select_duplicates
+from nextscale.pipelines.decisions.further_captions import usable_sql
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -37,22 +37,20 @@ from nextscale.pipelines.stages.recaption import repeated_rows
 from nextscale.pipelines.stages.recaption.repeated_rows import Choices
 from nextscale.pipelines.stages.recaption.shown_parts import with_shown_crops
 
+_CONDITION_VERSION = "each caption"  # Formerly, a bad first caption discarded the further ones.
 _JUDGE_CAPTIONS = f"""
-    WITH listed AS (
-        SELECT *, unnest({SOURCE_TEXTS}) AS _text, generate_subscripts({SOURCE_TEXTS}, 1) AS _number
-        FROM scored
-    ), texts AS (
-        SELECT _number, _text, {{values}} FROM listed {{joins}}
+    WITH joined AS (
+        SELECT {{columns}} FROM scored {{joins}}
     ), judged AS (
-        SELECT sample_id, _number,
-            struct_pack(text := _text.text, weight := _text.weight) AS choice,
-            if(_number = 1, ({{first}}) OR {OVERRIDE} = 'keep', {{conditions}}) IS TRUE AS passes
-        FROM texts
+        SELECT sample_id, {SOURCE_TEXTS}[1] AS first_text, {{further}} AS further_texts,
+            ((({{first}}) OR {OVERRIDE} = 'keep') AND {{is_useful}}) IS TRUE AS first_passes
+        FROM joined
     )
-    SELECT sample_id,
-        coalesce(list(choice ORDER BY _number) FILTER (passes AND choice.weight > 0), [])
-    FROM judged GROUP BY sample_id
-    HAVING bool_or(if(_number = 1, NOT passes, passes AND choice.weight > 0))
+    SELECT sample_id, list_transform(
+        if(first_passes AND first_text.weight > 0, [first_text] || further_texts, further_texts),
+        lambda item: struct_pack(text := item.text, weight := item.weight)
+    )
+    FROM judged WHERE NOT first_passes OR len(further_texts) > 0
 """
 
 
@@ -81,7 +79,7 @@ class GivenChoicesInput(_ChoicesInput):
     """Kept samples with those captions of their source that pass the rules.
 
     The decisions keep a sample if one of its captions passes. Each caption is judged here, with the
-    fields of its own row and with its own scores. A sample that does not meet ``condition`` has an
+    fields of its own row and with its own scores. If none meets ``condition``, the sample has an
     empty list, so that a model captions it.
     """
 
@@ -114,6 +112,8 @@ class GivenChoicesInput(_ChoicesInput):
         """Return a part's stable name and input versions, which include the conditions."""
         origin, versions = super().part(number)
         versions += (*filter(None, [self.condition]), *self.text_conditions)
+        if self.condition:
+            versions += (_CONDITION_VERSION,)
         if self._shares_captions(self.parts[number]):
             versions += (repeated_rows.VERSION, *self.duplicate_rules)
         versions += tuple(
@@ -139,11 +139,11 @@ class GivenChoicesInput(_ChoicesInput):
 
     def _own_choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
         """Return the usable captions of each row, unless it only has its first one."""
-        choices = dict(self._judge_captions(storage, dataset_part, rows))
+        choices = self._judge_captions(storage, dataset_part, rows)
         if self.condition:
             is_useful = passes_gate(self.condition, self._add_scores(storage, dataset_part, rows))
             useless_ids = rows["sample_id"].filter(pc.invert(is_useful)).to_pylist()
-            choices |= dict.fromkeys(useless_ids, ())
+            choices = {**dict.fromkeys(useless_ids, ()), **choices}
         return choices
 
     def _add_scores(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> pa.Table:
@@ -164,26 +164,24 @@ class GivenChoicesInput(_ChoicesInput):
             return {}
         scored = self._add_scores(storage, dataset_part, rows)
 
-        # The values of the first caption are replaced. Unknown ones are null, and fail their rule.
-        further = {name.lower(): "NULL" for name in self.caption_scores}
-        if SOURCE_TEXT_SCORES in scored.column_names:
-            for score in scored.schema.field(SOURCE_TEXT_SCORES).type.value_type:
-                further[score.name] = f"{SOURCE_TEXT_SCORES}[_number].{score.name}"
-        further |= {"caption": "_text.text", "metadata": metadata_of_text("_text")}
-        values = {name.lower(): quote(name) for name in scored.column_names}
-        for name in [name for name in values if name in further]:
-            values[name] = f"if(_number = 1, {values[name]}, {further[name]})"
-
+        columns = ["scored.*"]
         joins = ""
         for number, table in enumerate(self.duplicates):
             joins += f" LEFT JOIN d{number} USING (sample_id)"
-            values |= select_duplicates(table, f"d{number}")
+            values = select_duplicates(table, f"d{number}")
+            columns += [f"{value} AS {quote(name)}" for name, value in values.items()]
 
+        further = usable_sql(
+            self.text_conditions,
+            has_scores=SOURCE_TEXT_SCORES in scored.column_names,
+            unknown_scores=self.caption_scores,
+        )
         query = _JUDGE_CAPTIONS.format(
+            columns=", ".join(columns),
             joins=joins,
-            values=", ".join(f"{value} AS {quote(name)}" for name, value in values.items()),
+            further=further,
             first=" AND ".join(map(value_sql, self.first_conditions)) or "true",
-            conditions=" AND ".join(map(value_sql, self.text_conditions)) or "true",
+            is_useful=value_sql(self.condition) if self.condition else "true",
         )
         with connect_in_memory() as con:
             con.register("scored", scored)

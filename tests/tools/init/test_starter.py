@@ -24,6 +24,7 @@ CAPTIONS = (
     {},
     {"has_given_captions": False, "allow_no_text": True},
     {"has_captioner": True},
+    {"has_captioner": True, "has_several_captions": True},
     {"has_captioner": True, "server": SERVER, "has_given_captions": False},
 )
 
@@ -46,6 +47,12 @@ def test_each_adaptation_of_the_image_starter_only_names_scores_that_it_computes
         assert recipe.decide.rules[0].keep.endswith(">= 128")
         assert (recipe.encoder is not None) == options.get("has_encoder", True)
         assert recipe.captions.operator.asks_model == captions.get("has_captioner", False)
+
+
+def test_beside_a_captioner_each_of_several_captions_is_judged():
+    captions = build_recipe(render("image", has_captioner=True, has_several_captions=True)).captions
+    assert "caption_similarity > 0." in captions.keep_given_if
+    assert "keep_given_if" not in render("image", has_captioner=True)["captions"]
 
 
 @pytest.mark.parametrize(("media", "path"), [("image", PAPER_IMAGES), ("video", PAPER_VIDEOS)])

@@ -7,6 +7,8 @@ captions:
     prompt: caption.txt
     max_tokens: 80
     keep_given: true               # Only missing captions are written. `false` replaces all.
+  keep_given_if: >-                # The model also describes images whose captions all fail this.
+    length(caption) < 20 OR caption_generality > 0.72 OR caption_similarity > $caption_threshold
   similarity: {}                   # Scores how well each caption matches its image.
   rules:
     - {name: bad_caption, keep: "len(checks) = 0"}     # Rejects loops, refusals and markup.

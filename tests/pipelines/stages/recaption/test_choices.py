@@ -288,6 +288,21 @@ def test_with_a_model_no_copy_passes_on_a_caption_that_was_not_judged(own):
         assert list(curate().values()) == [{own or LONG: 1}]
 
 
+def test_a_model_only_describes_the_images_whose_captions_all_fail_the_condition():
+    advert = "Buy this cat today."
+    save("bad_first.json", [advert, SHORT])
+    save("bad_last.json", [SHORT, advert])
+    save("all_bad.json", [advert, "Buy a dog."])
+    with chat_server(lambda body: (200, completion(LONG))) as url:
+        model = {"engine": "openai", "base_url": url, "model": "seer"}
+        write_recipe(captions={"keep_given_if": "caption NOT LIKE 'Buy%'", "operator": model})
+        assert curate() == {
+            "bad_first.jpg": {SHORT: 1},
+            "bad_last.jpg": {SHORT: 1},
+            "all_bad.jpg": {LONG: 1},
+        }
+
+
 def test_a_takedown_finds_an_answer_that_no_table_has():
     save("a.txt", [SHORT])
     with chat_server(lambda body: (200, completion(LONG))) as url:
