@@ -37,7 +37,7 @@ from nextscale.pipelines.stages.recaption import repeated_rows
 from nextscale.pipelines.stages.recaption.repeated_rows import Choices
 from nextscale.pipelines.stages.recaption.shown_parts import with_shown_crops
 
-_CONDITION_VERSION = "each caption"  # Formerly, a bad first caption discarded the further ones.
+_CONDITION_VERSION = "each caption"  # Change it with the way in which a condition is applied.
 _JUDGE_CAPTIONS = f"""
     WITH joined AS (
         SELECT {{columns}} FROM scored {{joins}}
