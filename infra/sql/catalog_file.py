@@ -112,7 +112,7 @@ def _refuse_ambiguous(
             kind, _, group = parse_table(table)
             message = (
                 f"datasets with different settings share {table}: use the view `results` or "
-                "`nextscale sql RECIPE`, or run the recipe that is outdated"
+                "`nextscale sql RECIPE`. If they should be equal, run each of their recipes again"
             )
             guards[f"{kind}_{group}" if group else kind] = f"error({literal(message)})"
     return [

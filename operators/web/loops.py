@@ -22,7 +22,7 @@ _MIN_OCCURRENCES = 3
 _MIN_LENGTH = 100  # A shorter message counts as this long, so that "hahaha…" rejects no chat.
 # The numbers of a list, such as `1.`, `(2)`, `三、` and `第四步`, would interrupt its short items.
 _NUMERAL = r"[\d一二三四五六七八九十]{1,3}"
-_END = r"[.:)、\uff09\uff0e\uff1a]"  # The escapes are the wide forms of the first three.
+_END = r"[.:)\]、\uff09\uff0e\uff1a]"  # The last three are the wide forms of the first three.
 _ITEM_NUMBER = re.compile(rf"第{_NUMERAL}|(?<![\d.]){_NUMERAL}{_END}(?!\d)|[①-⑳]")
 
 

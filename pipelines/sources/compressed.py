@@ -229,12 +229,14 @@ class SourceStorage(Storage):
         _, _, version = self._locate(uri)
         return version
 
-    def has_guessed_name(self, uri: str) -> bool:
-        """Return whether a file is in a ZIP archive, and has a name in an unknown code page."""
-        if uri.isascii() or not _ZIP_MEMBER.fullmatch(uri):
-            return False
+    def list_names_in_code_page(self, uri: str) -> list[str]:
+        """Return all paths in the ZIP archive around a file, or none if its names are UTF-8."""
+        if not _ZIP_MEMBER.fullmatch(uri):
+            return []
         stored, member, version = self._locate(uri)
-        return not member.isascii() and _open_zip(self, stored, version).has_guessed_names
+        if not member or _open_zip(self, stored, version).codec == "utf-8":
+            return []
+        return [path for path, _, _ in self.members(stored)]
 
     def stored_size(self, uri: str) -> int:
         """Return the size of a file or ZIP member in bytes, as a listing reports it."""
@@ -354,9 +356,7 @@ class _Zip:
             raise _to_archive_error(error) from None
 
         members = [member for member in self.archive.infolist() if not member.is_dir()]
-        names = _decode_names(members, encoding)
-        self.has_guessed_names = names is None
-        names = names or [member.filename for member in members]  # This is ZIP's code page 437.
+        self.codec, names = _decode_names(members, encoding)
         for name, member in zip(names, members, strict=True):
             check_member(name)
             is_encrypted = member.flag_bits & 1
@@ -394,8 +394,8 @@ def _refuse_volume(file: BinaryIO) -> None:
         raise ArchiveError(f"it is the last of several volumes: {JOIN_VOLUMES}")
 
 
-def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str] | None:
-    """Return the names in UTF-8 or in ``encoding``, or None if they are in another code page.
+def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> tuple[str, list[str]]:
+    """Return the codec of the names, and the names: UTF-8, ``encoding``, or ZIP's code page 437.
 
     Info-ZIP and macOS write UTF-8 without its flag, and Windows writes its own code page.
     """
@@ -410,8 +410,8 @@ def _decode_names(members: Sequence[zipfile.ZipInfo], encoding: str) -> list[str
         codecs.reverse()  # A few short names in a code page such as GBK may also be valid UTF-8.
     for codec in codecs:
         with suppress(UnicodeError):
-            return [decode(member, codec) for member in members]
-    return None
+            return codec, [decode(member, codec) for member in members]
+    return "cp437", [member.filename for member in members]
 
 
 @lru_cache(maxsize=8)

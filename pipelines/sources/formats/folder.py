@@ -240,30 +240,45 @@ def _table_settings(source: Source, table: str) -> Annotations:
 def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
     """Return the note for each file from one of the `METADATA_TABLES`, which has its exact path."""
     settings = _table_settings(source, table)
-    notes = _read_whole_table(source, settings, open_table(source, settings))
-    folder = posixpath.dirname(table) or "."
-    keys = {uri: normalize_name(source, posixpath.relpath(uri, folder)) for uri in uris}
+    opened = open_table(source, settings)
+    notes = _read_whole_table(source, settings, opened)
+    keys = {uri: _key_in_table(source, table, uri) for uri in uris}
     rows = defaultdict(list)
     for row in notes.filter(pc.is_in(notes["key"], pa.array(keys.values()))).to_pylist():
         rows[row["key"]].append(Note(row["caption"], row["metadata"], row["problem"]))
 
     # If the table is damaged, a file's row may be among the unreadable ones.
     problems = notes["problem"].filter(notes["key"].is_null())[:1].to_pylist()
-    problem = next(iter(problems), None)
+
+    def explain_missing_row(uri: str) -> Note:
+        if problems:
+            return Note(problem=problems[0])
+        other = "" if keys[uri].isascii() else _find_misspelled_row(source, settings, opened)
+        problem = (
+            f"{uri} has no row in the table, and the row {other!r} has no file, so the names may "
+            "be in another code page than the table: unpack the archive"
+        )
+        return Note(problem=problem if other else None)
+
     return {
-        uri: _join_rows(source, rows[key] or [Note(problem=problem or _explain_name(source, uri))])
+        uri: _join_rows(source, rows[key] or [explain_missing_row(uri)])
         for uri, key in keys.items()
     }
 
 
-def _explain_name(source: Source, uri: str) -> str | None:
-    """Return the problem of a file without a row, if its name may have been decoded wrongly."""
-    if not source.storage.has_guessed_name(uri):
-        return None
-    return (
-        f"{uri} has no row in the table, and its name is in an unknown code page: unpack the "
-        "archive, or set the source's `encoding` if the table is in this code page too"
-    )
+def _key_in_table(source: Source, table: str, uri: str) -> str:
+    return normalize_name(source, posixpath.relpath(uri, posixpath.dirname(table) or "."))
+
+
+@lru_cache(maxsize=1)
+def _find_misspelled_row(source: Source, settings: Annotations, table: AnnotationTable) -> str:
+    """Return a name outside of ASCII that lacks its file in a ZIP archive without UTF-8, or ""."""
+    paths = source.storage.list_names_in_code_page(settings.path)
+    if not paths:
+        return ""
+    files = {_key_in_table(source, settings.path, path) for path in paths}
+    keys: list[str] = _read_whole_table(source, settings, table)["key"].drop_null().to_pylist()
+    return next((key for key in keys if not key.isascii() and key not in files), "")
 
 
 def _join_rows(source: Source, notes: list[Note]) -> Note:

@@ -146,16 +146,15 @@ def explain_r_layout(head: list[str]) -> str:
     By default, it separates quoted cells by spaces, and its header has no cell for the row numbers.
     """
     rows = [row.cells for row in read_rows(iter(head)) if row.cells]
-    has_row_numbers = len(rows) > 1 and all(
-        len(cells) == len(rows[0]) + 1 and cells[0].isdecimal() for cells in rows[1:]
-    )
+    advice = "as by R's `write.table`: save it with `write.csv` as a .csv file"
     if head and _SPACED_NAMES.fullmatch(head[0]):
-        problem = "its cells are separated by spaces"
-    elif has_row_numbers:
-        problem = "its header lacks a cell for the row numbers"
-    else:
-        return ""
-    return f"{problem}, as by R's `write.table`: save it with `write.csv` as a .csv file"
+        return f"its cells are separated by spaces, {advice}"
+
+    is_shifted = all(len(cells) == len(rows[0]) + 1 and cells[0].isdecimal() for cells in rows[1:])
+    # If the last cells are empty, the rows may only end with a delimiter.
+    if is_shifted and any(cells[-1] for cells in rows[1:]):
+        return f"its header lacks a cell for the row numbers, {advice}, or add this cell"
+    return ""
 
 
 def _choose_dialect(sample: list[str], delimiter: str, width: int) -> _Dialect:

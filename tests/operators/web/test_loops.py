@@ -19,7 +19,7 @@ def test_a_loop_counts_without_its_first_passage(passage):
     assert loop_fraction(passage * 60) == pytest.approx(59 / 60, abs=0.01)
 
 
-@pytest.mark.parametrize("number", ["{}. ", "({})", "{}、", "第{}步"])
+@pytest.mark.parametrize("number", ["{}. ", "({})", "[{}] ", "{}、", "第{}步"])
 @pytest.mark.parametrize("numerals", [range(1, 11), "一二三四五六七八九十"])
 def test_the_numbers_of_a_list_do_not_hide_a_loop(number, numerals):
     text = "\n".join(f"{number.format(numeral)}多喝水并且早点休息。" for numeral in numerals)

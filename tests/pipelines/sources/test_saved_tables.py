@@ -248,13 +248,30 @@ def test_names_without_the_flag_for_utf8_are_decoded(name, codec, settings, work
     assert source.storage.read(row["uri"]) == IMAGE_A
 
 
-def test_a_name_in_an_unknown_code_page_does_not_lose_its_caption_in_silence():
+def write_zip_with_gbk_name(table):
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr("xxxx.png", IMAGE_A)
-        archive.writestr("metadata.csv", "file_name,text\n照片.png,一只橘猫")
+        archive.writestr("metadata.csv", table)
     Path("data/a.zip").write_bytes(file.getvalue().replace(b"xxxx", "照片".encode("gbk")))
-    assert "unknown code page: unpack the archive" in curate(status=2)
+
+
+@pytest.mark.parametrize("settings", [{}, {"encoding": "gbk"}])
+def test_a_name_in_another_code_page_than_its_row_does_not_lose_its_caption_in_silence(settings):
+    write_zip_with_gbk_name("file_name,text\n照片.png,A ginger cat")
+    assert "another code page than the table: unpack" in curate(settings, status=2)
+
+
+def test_a_name_in_a_code_page_needs_no_row():
+    write_zip_with_gbk_name("file_name,text\nother.png,A ginger cat")
+    curate({"encoding": "gbk"})
+    assert select("SELECT count(*) FROM results WHERE status = 'kept'") == [1]
+
+
+def test_a_delimiter_at_the_end_of_rows_is_not_blamed_on_r():
+    save_image("data/a.png", 0)
+    Path("data/t.csv").write_text("id,image,caption\n1,a.png,A big red barn stands here.,\n")
+    assert "line 2 has 4 cells, but the header has 3" in curate({"kind": "csv"}, status=2)
 
 
 @pytest.mark.parametrize(
