@@ -72,7 +72,7 @@ def count_captions(source: Source) -> CaptionCount:
             all_fields.add(name)
             if isinstance(value, str | list) and ("caption" in name or not num_usable):
                 fields.add(name)
-    fields.discard(SEVERAL)  # This field only collects the captions that are already read.
+    fields -= {SEVERAL, source.caption_column}  # These lists have the captions that are read.
     suggestions = sorted(fields, key=lambda name: ("caption" not in name, name))
 
     return CaptionCount(
