@@ -6,7 +6,7 @@ PHOTOS is a folder of JPEG files, and VIDEO has at least 28 s in 720p. WORK keep
 each run, which is not repeated. An interrupted run resumes.
 
 - Tiny images with planted crops and placeholders measure the steps that depend on all rows.
-- Web images and clips measure the work on pixels. The difference of two runs leaves out the start.
+- Web images and clips measure the work on pixels. The difference of two runs reveals the start.
 - Units without rows measure the driver, whose time in a small session is mostly polling.
 - For the same reason, the driver's time for crops is from a run with many small tasks.
 
@@ -121,6 +121,11 @@ def per_row(runs: list[Run], step: str, amount: str) -> float:
     return growth(runs, "kept" if step in KEPT_STEPS else "seen", read)
 
 
+def sum_cpu_s(run: Run) -> float:
+    """Return the CPU seconds of all steps and processes of a run."""
+    return sum(step.get("cpu_s", 0) for step in run["steps"].values())
+
+
 def time_search() -> float:
     """Return the CPU seconds to compare an embedding with all centroids and its clusters' rows."""
     search = Semantic(threshold=0.9)
@@ -189,7 +194,7 @@ def print_growth(tiny: list[Run]) -> None:
     for run in tiny:
         planted = run["planted"]
         steps = run["steps"].values()
-        cpu_s = sum(step.get("cpu_s", 0) for step in steps)
+        cpu_s = sum_cpu_s(run)
         task_gb, driver_gb = (
             max(step[name] for step in steps) for name in ("task_gb", "driver_gb")
         )
@@ -198,6 +203,13 @@ def print_growth(tiny: list[Run]) -> None:
             f"{task_gb:.1f} GB | {driver_gb:.1f} GB | {planted['found']:,} of {planted['crops']:,} "
             f"| {planted['wrong']} | {planted['largest_group']:,} |"
         )
+
+
+def print_start(web: list[Run]) -> None:
+    """Print the CPU time that a run of web images needs in addition to the work on its rows."""
+    row_s = growth(web, "seen", sum_cpu_s)
+    start_s = sum_cpu_s(web[0]) - web[0]["funnel"]["seen"] * row_s
+    print(f"\nA start needs {start_s:.0f} CPU s, and each web image {1000 * row_s:.1f} ms.")
 
 
 def print_first_query(tiny: list[Run]) -> None:
@@ -253,6 +265,7 @@ def main() -> None:
     small_tasks = run_recipe(work, "tasks", options.tiny_rows[0])
     driver_s["cropped"] = per_row([small_tasks], "cropped", "driver_s") / TASK_FACTOR
     print_growth(tiny)
+    print_start(web)
     image_steps = [name for name in tiny[-1]["steps"] if name != OTHER]
     print_plan({name: plan_images(name, web, tiny, driver_s) for name in image_steps})
     print_first_query(tiny)

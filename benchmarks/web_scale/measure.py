@@ -2,10 +2,12 @@
 
     python -m benchmarks.web_scale.measure FOLDER tiny ROWS
     python -m benchmarks.web_scale.measure FOLDER web ROWS PHOTOS
+    python -m benchmarks.web_scale.measure FOLDER networks ROWS PHOTOS
     python -m benchmarks.web_scale.measure FOLDER clips ROWS VIDEO
 
 The session has a pretended GPU. An interrupted run resumes, and the costs of all attempts are added
-up. The results are written to FOLDER/costs.json.
+up. The results are written to FOLDER/costs.json, and the CPU time of all processes is printed. With
+a few rows, this is the cost of a start. `networks` is like `web`, but a CPU runs the real networks.
 """
 
 import json
@@ -17,29 +19,31 @@ import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
 import huggingface_hub.constants
 import psutil
-import ray
 import yaml
+from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
 import nextscale
 from benchmarks.web_scale import shards, stubs
-from nextscale.infra.cluster import ENVIRONMENT, RAY_SETTINGS
+from nextscale.infra import cluster
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.progress import repeat
 from nextscale.pipelines.engine.table import Table
 
 SAMPLE_INTERVAL_S = 2.0
-OTHER = "other"  # The step for the checks before a run, and for the summary after it.
+OTHER = "other"  # The step for the imports, Ray's start, the checks and the summary.
 FIRST_QUERY = (
     "SELECT topic, status, reason, count(*) FROM outcomes GROUP BY ALL"  # From the README.
 )
 TINY_STUBS = {"tiny": stubs.for_tiny_images, "tasks": stubs.for_small_tasks}
+STUBS = TINY_STUBS | {"networks": stubs.for_real_networks}
+OBJECT_STORE_FRACTION = 0.3  # Ray's default, which nextscale only keeps on a machine with GPUs.
 _PEAKS = ("task_gb", "driver_gb")
 Steps = dict[str, Counter[str]]
 
@@ -47,19 +51,26 @@ Steps = dict[str, Counter[str]]
 class Monitor:
     """Charges the CPU time and memory of this process and of Ray's processes to the current step.
 
-    It saves its amounts with every sample, so that those of a killed attempt count.
+    It saves its amounts with every sample, so that those of a killed attempt count. The
+    first sample has all CPU time since the start of this process, except for ``ignored_cpu_s``.
     """
 
-    def __init__(self, folder: Path, server_pid: int) -> None:
+    def __init__(self, folder: Path, server_pid: int, ignored_cpu_s: float) -> None:
         self.folder = folder
         self.server_pid = server_pid
         self.file = folder / f"attempt-{len(list(folder.glob('attempt-*.json')))}.json"
         self.steps: Steps = defaultdict(Counter)
         self.step = OTHER
         self._cpu_s: dict[int, float] = {}
-        self._own_cpu_s = 0.0
+        self._own_cpu_s = ignored_cpu_s
         self._lock = threading.Lock()
         self._totals = self._read_totals()
+        del self._totals["cpu_s"], self._totals["driver_s"]
+
+    @property
+    def num_processes(self) -> int:
+        """The number of processes that the samples have seen, including this one."""
+        return 1 + len(self._cpu_s)
 
     def sample(self) -> None:
         with self._lock:
@@ -138,7 +149,9 @@ def write_recipe(folder: Path, kind: str, url: str) -> Path:
     recipe = yaml.safe_load(paper_recipe.read_text(encoding="utf-8"))
     recipe["workspace"] = str(folder / "workspace")
     recipe["sources"][0]["path"] = str(folder / "data")
-    recipe["encoder"]["batch_rows"] = 32
+    # A CPU would need minutes for the padding of a GPU's batches.
+    encoder_rows, tokenizer_rows = (1, 1) if kind == "networks" else (32, 8)
+    recipe["encoder"]["batch_rows"] = encoder_rows
     # The stubs of the encoder have no opinion about any text.
     section = recipe["transitions" if kind == "clips" else "captions"]
     section["operator"] |= {"base_url": url, "min_match": 0}
@@ -149,8 +162,8 @@ def write_recipe(folder: Path, kind: str, url: str) -> Path:
         recipe["decide"] = {"rules": [rules["small"], rules["still"]]}
         recipe["frames"]["min_frames"] = 1
     else:
-        recipe["tokenize"]["operator"]["batch_rows"] = 8
-        recipe["documents"]["level"] = level = 256 if kind == "web" else 64
+        recipe["tokenize"]["operator"]["batch_rows"] = tokenizer_rows
+        recipe["documents"]["level"] = level = 64 if kind in TINY_STUBS else 256
         rules["small"]["keep"] = rules["small"]["keep"].replace(">= 256", f">= {level}")
         rules["collage"]["keep"] = "collage < 0.9"
     if kind in TINY_STUBS:
@@ -198,43 +211,50 @@ def write_data(folder: Path, kind: str, num_rows: int, media: Path | None) -> No
     if kind == "clips":
         shards.write_clips(unfinished, num_rows, media)
     else:
-        draw = shards.web_images(media) if kind == "web" else shards.tiny_images()
+        draw = shards.tiny_images() if kind in TINY_STUBS else shards.web_images(media)
         shards.write_shards(unfinished, num_rows, draw)
     unfinished.rename(folder / "data")
 
 
-def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
-    write_data(folder, kind, num_rows, media)
-    # The features of the stubs' prompts must not reach the user's cache.
-    os.environ["HF_ASSETS_CACHE"] = str(folder / "assets")
-    huggingface_hub.constants.HF_ASSETS_CACHE = str(folder / "assets")
-    os.environ.update(RAY_SETTINGS | ENVIRONMENT | {stubs.FOLDER_VARIABLE: str(folder)})
+def start_session(folder: Path, kind: str) -> AbstractContextManager[None]:
+    """Install the stubs in all processes, and return nextscale's session with a pretended GPU."""
+    if kind != "networks":  # The features of the stubs' prompts must not reach the user's cache.
+        os.environ["HF_ASSETS_CACHE"] = str(folder / "assets")
+        huggingface_hub.constants.HF_ASSETS_CACHE = str(folder / "assets")
+    os.environ[stubs.FOLDER_VARIABLE] = str(folder)
     # Workers import the stubs before they get the driver's search path.
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-    install_stubs = TINY_STUBS.get(kind, stubs.for_real_media)
+    install_stubs = STUBS.get(kind, stubs.for_real_media)
     install_stubs()
-    ray.init(
-        address="local",
-        num_cpus=psutil.cpu_count() + 1,  # The GPU's actor reserves a core, which stubs leave idle.
-        num_gpus=1,
-        include_dashboard=False,
-        log_to_driver=False,
-        runtime_env={"worker_process_setup_hook": f"{stubs.__name__}.{install_stubs.__name__}"},
-    )
+    # With a `runtime_env`, each worker would import Ray twice.
+    os.environ[WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = f"{stubs.__name__}.{install_stubs.__name__}"
+
+    store_bytes = int(OBJECT_STORE_FRACTION * psutil.virtual_memory().total)
+    resources = {"GPU": 1, "object_store_memory": store_bytes}
+    os.environ["RAY_OVERRIDE_RESOURCES"] = json.dumps(resources)
+    return cluster.session(num_cpus=psutil.cpu_count() + 1)  # The stubs leave the GPU's core idle.
+
+
+def measure(folder: Path, kind: str, num_rows: int, media: Path | None) -> None:
+    started_s = time.process_time()
+    write_data(folder, kind, num_rows, media)
+    writing_s = time.process_time() - started_s
 
     # The plan takes the cost of captions from web images, so tiny images get short ones.
     num_sentences = 2 if kind in TINY_STUBS else 12
     command = [sys.executable, "-m", "benchmarks.web_scale.server", str(num_sentences)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, text=True, **pipes) as server:
+    with start_session(folder, kind), subprocess.Popen(command, text=True, **pipes) as server:
         recipe = write_recipe(folder, kind, server.stdout.readline().strip())
-        monitor = Monitor(folder, server.pid)
+        monitor = Monitor(folder, server.pid, writing_s)
         record_steps(monitor)
         with repeat(monitor.sample, SAMPLE_INTERVAL_S):
             funnel = nextscale.run(recipe, "pack").funnel
         monitor.sample()
 
     result = {"rows": num_rows, "funnel": funnel, "steps": add_attempts(folder)}
+    cpu_s = sum(step["cpu_s"] for step in result["steps"].values())
+    print(f"{num_rows:,} rows: {cpu_s:.1f} CPU s in {monitor.num_processes} processes")
     result["attempts"] = len(list(folder.glob("attempt-*.json")))
     result["query"] = measure_first_query(recipe)
     if kind == "tiny":

@@ -1,26 +1,29 @@
-"""Replace the networks that a GPU would run, and count requests, in every process of a run."""
+"""Replace the networks that a GPU would run, and count requests, in every process of a run.
+
+A stub only imports PyTorch when it runs, so that it adds no large import to any process.
+"""
 
 import os
 import time
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
-import torch
 
 from nextscale.infra.networks import devices
 from nextscale.infra.store import storage
 from nextscale.operators.image import signature
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video.flow.optical_flow import Flow
-from nextscale.pipelines.decisions.duplicates import blocks, update
 from nextscale.pipelines.stages.extract_codes import calibrate_tokenizer
-from nextscale.tokenize_offline import codes
 from nextscale.tokenize_offline.tokenizers.latent import Latent
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 FOLDER_VARIABLE = "WEB_SCALE_FOLDER"  # The folder of the run, in which requests are counted.
 DIMENSIONS = 768
@@ -34,21 +37,22 @@ _TOPIC_ENERGY = 0.46
 _REQUESTS = {"read": 1, "writing": 1, "open": 2, "read_table": 2, "names": 1, "exists": 1}
 
 
+def for_real_networks() -> None:
+    """Let the worker that has reserved Ray's GPU, which does not exist, use a CPU."""
+    devices.has_reserved_gpu = lambda: False
+
+
 def for_real_media() -> None:
     """Replace only the networks. Their inputs are prepared and sent as in a real run."""
+    for_real_networks()
     ImageFeatures._load = lambda _, is_text, *__: _encode_texts if is_text else _encode_pixels
     # The check would load the text tokenizer again for each set of prompts.
     ImageFeatures._load_checked = lambda encoder, *, is_text: encoder._load(is_text)
-    devices.has_reserved_gpu = lambda: False  # Ray's GPU does not exist.
     Flow.is_raft_on_cpu = False
-    Flow._load_raft = lambda *_: lambda pairs: torch.zeros(len(pairs), *pairs.shape[2:4], 2)
+    Flow._load_raft = lambda *_: _estimate_flow
     Latent.prepare = lambda _: None
-    Latent.load = lambda tokenizer, _: SimpleNamespace(
-        codebook=tokenizer.load_codebook(), encode=_encode_latents
-    )
+    Latent.load = _load_tokenizer
     calibrate_tokenizer.check_calibration = lambda *_: None
-    # The real quantizer runs, but a GPU would do its arithmetic.
-    codes.quantize = _timed(codes.quantize)
     _count_requests()
 
 
@@ -63,6 +67,8 @@ def for_tiny_images() -> None:
 
 def for_small_tasks() -> None:
     """Also divide the search for duplicates into the tasks of `TASK_FACTOR` times as many rows."""
+    from nextscale.pipelines.decisions.duplicates import blocks, update
+
     for_tiny_images()
     blocks.BLOCK_ROWS //= TASK_FACTOR
     blocks.GROUP_ROWS //= TASK_FACTOR
@@ -88,18 +94,44 @@ def _list_scenes(_: ImageFeatures, batch: pa.Table) -> list[tuple[int, int]]:
     return list(zip(scenes, batch["file_bytes"].to_pylist(), strict=True))
 
 
-def _encode_pixels(pixels: torch.Tensor) -> torch.Tensor:
+def _load_tokenizer(tokenizer: Latent, _: Any) -> SimpleNamespace:
+    _time_quantizer()
+    return SimpleNamespace(codebook=tokenizer.load_codebook(), encode=_encode_latents)
+
+
+@cache
+def _time_quantizer() -> None:
+    """Count the time of the real quantizer, because a GPU would do its arithmetic."""
+    from nextscale.tokenize_offline import codes
+
+    codes.quantize = _timed(codes.quantize)
+
+
+def _estimate_flow(pairs: "Tensor") -> "Tensor":
+    """Return a flow without motion, [n, H, W, 2]."""
+    import torch
+
+    return torch.zeros(len(pairs), *pairs.shape[2:4], 2)
+
+
+def _encode_pixels(pixels: "Tensor") -> "Tensor":
     """Return unit vectors that differ between all images [n, 3, 224, 224]."""
+    import torch
+
     return torch.nn.functional.normalize(pixels[..., ::14, ::14].flatten(1).float() % 2 - 0.5)
 
 
-def _encode_latents(pixels: torch.Tensor) -> torch.Tensor:
+def _encode_latents(pixels: "Tensor") -> "Tensor":
     """Return the cells [n, 16, H / 16, W / 16] of `latent` for pixels [n, 3, H, W]."""
+    import torch
+
     return torch.nn.functional.pixel_unshuffle(4 * pixels[:, [0, 1, 2, 0], ::8, ::8], 2)
 
 
-def _encode_texts(ids: torch.Tensor) -> torch.Tensor:
+def _encode_texts(ids: "Tensor") -> "Tensor":
     """Return one vector for all prompts, so that the zero-shot rules have no opinion."""
+    import torch
+
     return torch.full((len(ids), DIMENSIONS), DIMENSIONS**-0.5)
 
 
