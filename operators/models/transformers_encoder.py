@@ -1,7 +1,7 @@
 """Image and text encoders in the format of transformers: SigLIP, SigLIP 2, CLIP and DINOv2.
 
 The image and text towers are loaded separately, because SigLIP 2's text tower has three quarters of
-the weights.
+the weights. A process that only prepares the inputs of SigLIP 2 does not import transformers.
 """
 
 import json
@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 import torch
-import transformers
 from numpy.typing import ArrayLike, NDArray
 from PIL import Image
 from torch import Tensor
@@ -28,6 +27,14 @@ _IMAGE_TOWER = 0
 _TEXT_TOWER = 1
 # PyTorch's interpolation modes by Pillow's codes, which processors save as `resample`.
 _MODES = {Image.Resampling.BILINEAR: "bilinear", Image.Resampling.BICUBIC: "bicubic"}
+_SIGLIP_CONTEXT = 64  # A config without `max_position_embeddings` has this many tokens.
+_SIGLIP2_TOKENIZER = {
+    "tokenizer_class": "GemmaTokenizer",
+    "add_bos_token": False,
+    "add_eos_token": True,
+    "pad_token": "<pad>",
+    "padding_side": "right",
+}
 
 # The classes of both towers by `model_type`. Only SigLIP 2's NaFlex variants have the type siglip2.
 CLASSES = {
@@ -55,6 +62,8 @@ def load_processor(folder: Path) -> Callable[..., Any]:
 
 
 def _read_processor(folder: Path) -> Any:
+    import transformers
+
     with quiet_transformers():
         return transformers.AutoImageProcessor.from_pretrained(folder, trust_remote_code=False)
 
@@ -155,14 +164,42 @@ def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network
 
 def load_text_input(folder: Path) -> Callable[[Sequence[str]], ArrayLike]:
     """Return a function that converts texts to padded or truncated token ids [n, context]."""
+    encode = _find_plain_tokenizer(folder) or _load_auto_tokenizer(folder)
+    # SigLIP was trained on padded lower-case text without a mask, but transformers 5.27 does not
+    # lower the case for SigLIP 2. Neither case nor padding affects CLIP.
+    return lambda texts: encode([text.lower() for text in texts])
+
+
+def _find_plain_tokenizer(folder: Path) -> Callable[[list[str]], ArrayLike] | None:
+    """Return a function with the ids of `_load_auto_tokenizer`, for the tokenizer of SigLIP 2."""
+    settings = _read_json(folder / "tokenizer_config.json")
+    file = folder / "tokenizer.json"
+    is_siglip = model_type(folder) in ("siglip", "siglip2")
+    # With other settings, transformers may not use the file as it is.
+    if not (is_siglip and _SIGLIP2_TOKENIZER.items() <= settings.items() and file.exists()):
+        return None
+    from tokenizers import Tokenizer
+
+    try:
+        tokenizer = Tokenizer.from_file(str(file))
+    except Exception as error:  # The library raises this base class.
+        raise ValueError(f"{file.name} is damaged: {error}") from error
+    text_config = _read_json(folder / "config.json").get("text_config") or {}
+    context = text_config.get("max_position_embeddings", _SIGLIP_CONTEXT)
+    tokenizer.enable_truncation(context)
+    tokenizer.enable_padding(length=context, pad_id=tokenizer.token_to_id(settings["pad_token"]))
+    return lambda texts: [encoding.ids for encoding in tokenizer.encode_batch_fast(texts)]
+
+
+def _load_auto_tokenizer(folder: Path) -> Callable[[list[str]], ArrayLike]:
+    import transformers
+
     with quiet_transformers():
         context = _tower_config(folder, _TEXT_TOWER).max_position_embeddings
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-    # SigLIP was trained on padded lower-case text without a mask, but transformers 5.27 does not
-    # lower the case for SigLIP 2. Neither case nor padding affects CLIP.
     options = {"padding": "max_length", "truncation": True, "max_length": context}
     options["return_attention_mask"] = False
-    return lambda texts: tokenizer([text.lower() for text in texts], **options)["input_ids"]
+    return lambda texts: tokenizer(texts, **options)["input_ids"]
 
 
 def load_text_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:
@@ -176,6 +213,8 @@ def load_text_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:
 
 def _load_tower(folder: Path, tower: int, device: str, dtype: torch.dtype) -> Any:
     """Load only the `_IMAGE_TOWER` or the `_TEXT_TOWER` of the model in ``folder``."""
+    import transformers
+
     config = _tower_config(folder, tower)
     class_names = CLASSES[str(model_type(folder))]
     class_ = getattr(transformers, class_names[tower])
@@ -184,6 +223,8 @@ def _load_tower(folder: Path, tower: int, device: str, dtype: torch.dtype) -> An
 
 def _tower_config(folder: Path, tower: int) -> Any:
     """Return the config of a model's image or text tower. Raises ConfigError if it has none."""
+    import transformers
+
     kind = model_type(folder)
     # `tower` indexes a pair (image class, text class), in which "" means no such tower.
     if kind not in CLASSES or not CLASSES[kind][tower]:

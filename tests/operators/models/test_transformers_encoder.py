@@ -1,5 +1,8 @@
 """Encoders give the features of transformers, for published SigLIP 2 and small random models."""
 
+import json
+import subprocess
+import sys
 from unittest.mock import patch
 
 import numpy as np
@@ -15,7 +18,7 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.operators.models.thresholds import default_threshold
-from nextscale.operators.models.transformers_encoder import load_image_input
+from nextscale.operators.models.transformers_encoder import load_image_input, load_text_input
 
 SIZES = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
 SIZES |= {"num_attention_heads": 2}
@@ -117,6 +120,47 @@ def test_nested_processor_settings_have_priority_as_in_transformers(tmp_path):
     pixels = np.asarray(load_image_input(tmp_path)(rgb))
     assert pixels.shape == (3, 32, 48)
     np.testing.assert_array_equal(pixels, np.asarray(inputs["pixel_values"][0]))
+
+
+def test_a_damaged_tokenizer_of_siglip2_is_reported(tmp_path):
+    transformers.SiglipConfig().save_pretrained(tmp_path)
+    settings = {"tokenizer_class": "GemmaTokenizer", "add_bos_token": False, "add_eos_token": True}
+    settings |= {"pad_token": "<pad>", "padding_side": "right"}
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
+    (tmp_path / "tokenizer.json").write_text("{")
+    with pytest.raises(ValueError, match=r"tokenizer\.json is damaged"):  # See `explain_loading`.
+        load_text_input(tmp_path)
+
+
+PREPARE_INPUTS = """
+import json, sys
+import numpy as np, pyarrow as pa
+from nextscale.infra.image.pixels import to_struct
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.models.image_features import ImageFeatures
+
+encoder = ImageFeatures(sys.argv[1])
+image = to_struct([np.zeros((30, 40, 3), np.uint8)])
+[pixels] = encoder.preprocess(pa.table({"image": image, "error": pa.nulls(1, ERROR_TYPE)}))
+ids = [row.tolist() for row in encoder.tokenize_texts(json.load(sys.stdin))]
+print(json.dumps([pixels.shape, ids, sorted({"transformers", "diffusers"} & set(sys.modules))]))
+"""
+
+
+@pytest.mark.integration
+def test_the_inputs_of_siglip2_are_prepared_without_importing_transformers(siglip2):
+    texts = ["", " ", "A Cat.", "two  spaces\tand\nlines ", "猫と犬 🐈 İß\x00", "word " * 100]
+    texts += ["<eos> <pad><mask> <start_of_turn> <unused3> <table> ▁"]
+    texts += ["a " * count for count in range(60, 66)]  # These end around the context's limit.
+    command = [sys.executable, "-c", PREPARE_INPUTS, siglip2]
+    output = subprocess.check_output(command, input=json.dumps(texts), text=True)
+    shape, ids, imported = json.loads(output)
+    assert (shape, imported) == ([3, 224, 224], [])
+
+    folder = ImageFeatures(siglip2).checkpoint.download()
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    options = {"padding": "max_length", "truncation": True, "max_length": 64}
+    assert ids == tokenizer([text.lower() for text in texts], **options)["input_ids"]
 
 
 @pytest.mark.integration
