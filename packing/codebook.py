@@ -27,9 +27,8 @@ _HEADER_START = 8  # A safetensors file begins with the length of its JSON heade
 
 def write(path: str | Path, codebook: Codebook, tokenizer: str) -> None:
     """Write a codebook as a safetensors file, with the id ``tokenizer`` as its metadata."""
-    folder, name = os.path.split(path)
     if isinstance(codebook, LatentCodebook):
-        Storage(folder).write(name, codebook.calibration.to_bytes({"tokenizer": tokenizer}))
+        codebook.calibration.write_codebook(path, tokenizer)
         return
 
     tensors = {
@@ -40,6 +39,7 @@ def write(path: str | Path, codebook: Codebook, tokenizer: str) -> None:
     # The flags are tensors, because safetensors writes several metadata entries in a random order.
     tensors["bitwise"] = torch.tensor(codebook.bitwise)
     tensors["bilinear"] = torch.tensor(codebook.interpolation == "bilinear")
+    folder, name = os.path.split(path)
     Storage(folder).write(name, save(tensors, {"tokenizer": tokenizer}))
 
 

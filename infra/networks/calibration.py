@@ -70,6 +70,11 @@ class Calibration:
         encoded = {name: np.frombuffer(text.encode(), np.uint8) for name, text in texts.items()}
         return save({"mean": self.mean, "deviation": self.deviation} | arrays | encoded, metadata)
 
+    def write_codebook(self, path: str | os.PathLike[str], tokenizer: str) -> None:
+        """Write the codebook file of packs, with the id ``tokenizer`` as its metadata."""
+        folder, name = os.path.split(path)
+        Storage(folder).write(name, self.to_bytes({"tokenizer": tokenizer}))
+
 
 def parse_calibration(data: bytes) -> Calibration:
     """Parse a file written by `Calibration.to_bytes`. Raises SafetensorError or KeyError."""

@@ -21,7 +21,7 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Schedules
 from nextscale.infra.store.storage import Storage
 from nextscale.tokenize_offline.latent.architectures import Autoencoder
-from nextscale.tokenize_offline.protocol import Network, VisualTokenizer
+from nextscale.tokenize_offline.protocol import Network, VisualTokenizer, tokenizer_id
 
 if TYPE_CHECKING:
     import torch
@@ -150,6 +150,10 @@ class Latent:
         from nextscale.infra.networks.latent_codebook import LatentCodebook
 
         return LatentCodebook.from_calibration(self._calibration)
+
+    def write_codebook(self, path: str) -> None:
+        """Write the codebook file of packs, without importing PyTorch."""
+        self._calibration.write_codebook(path, tokenizer_id(self))
 
     def load(self, device: "torch.device") -> Network:
         from nextscale.tokenize_offline.latent.network import AutoencoderNetwork, LatentNetwork

@@ -277,6 +277,10 @@ def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
 
 def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
     """Write the codebook of a tokenizer, from which a trainer computes its inputs."""
+    if isinstance(tokenizer, Latent):  # The driver needs PyTorch for nothing else.
+        tokenizer.write_codebook(path)
+        return
+
     from nextscale.packing import codebook
 
     codebook.write(path, codebook_of(tokenizer), tokenizer_id(tokenizer))
