@@ -81,6 +81,9 @@ RAY_SETTINGS = {
     "RAY_gcs_server_port_wait_time_s": str(START_TIMEOUT_S),
     "RAY_agent_register_timeout_ms": str(START_TIMEOUT_S * 1000),
     "RAY_worker_register_timeout_seconds": str(START_TIMEOUT_S),
+    # Ray would start a worker for each core, although a small job only needs a few.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
     "RAY_BACKEND_LOG_LEVEL": "fatal",  # Ray 2.60 logs every actor pool of Ray Data as an error.
     # In a Ray job, merge the job's environment with ours, although both set the same variables.
     "RAY_OVERRIDE_JOB_RUNTIME_ENV": "1",
@@ -223,9 +226,11 @@ def _start(num_cpus: int | None) -> None:
                 # Without GPUs, stages are fused and exchange little data.
                 object_store_memory=None if shutil.which("nvidia-smi") else 512 * 2**20,
             )
+            # No option omits this process. It polls for logs to forward, which `_init` ignores.
+            _kill_ray_processes(earlier_processes, "log_monitor.py")
             return
         except Exception as error:  # Ray raises this base class after a timeout.
-            _kill_ray_processes(earlier_processes)
+            _kill_ray_processes(earlier_processes)  # `ray.shutdown` would miss them.
             reason = " ".join(str(error).split())[:200]
             if "timed out" not in reason.lower() or time.monotonic() >= deadline_s:
                 raise ConfigError(
@@ -239,12 +244,13 @@ def _start(num_cpus: int | None) -> None:
             )
 
 
-def _kill_ray_processes(spared: list[psutil.Process]) -> None:
-    """Kill Ray's children of this process, which `ray.shutdown` misses after a failed start."""
+def _kill_ray_processes(spared: list[psutil.Process], program: str = "") -> None:
+    """Kill Ray's children of this process, or only those whose file ends with ``program``."""
     ray_folder = str(Path(ray.__file__).parent)
     for child in psutil.Process().children():
         with suppress(psutil.Error):  # The process may have ended meanwhile.
-            if child not in spared and any(word.startswith(ray_folder) for word in child.cmdline()):
+            files = [word for word in child.cmdline() if word.startswith(ray_folder)]
+            if child not in spared and any(file.endswith(program) for file in files):
                 child.kill()
 
 

@@ -53,7 +53,7 @@ from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
 from nextscale.pipelines.engine.side_tasks import SideTasks
-from nextscale.pipelines.engine.sizing import SizedPool
+from nextscale.pipelines.engine.sizing import SizedPool, count_min_unit_rows
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.unit_inputs import with_unit_inputs
 from nextscale.pipelines.engine.unit_types import Summary
@@ -363,12 +363,15 @@ def _summaries(
         start_ray()
         from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import.
 
+        # A file may have many rows, and rows that have left this process have proven to be slow.
+        is_slow = job.phase.lists_files or not sized.is_on_ray
+        min_rows = 1 if is_slow else count_min_unit_rows(job.phase.all_operators)
         if not sized.is_on_ray:
             sized = job.phase.size_pool(is_needed=True)
         if sized.cpu_workers:
             units = queue.take_all(sized.cpu_workers, min_rows=sized.pool.batch_rows)
         else:
-            units = queue.take_all(sized.workers if sized.is_adaptive else 1)
+            units = queue.take_all(sized.workers if sized.is_adaptive else 1, min_rows)
         progress.expect_loading(min(sized.workers, len(units)))
         yield from run_on_ray(jobs, units, sized, progress)
     if has_crash_marker:

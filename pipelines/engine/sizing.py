@@ -11,8 +11,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from nextscale.infra.networks.memory import local_memory_bytes
+from nextscale.infra.plugins import is_built_in
 from nextscale.operators.media_columns import has_many_images
-from nextscale.operators.operator import Operator, needs_device
+from nextscale.operators.operator import Operator, code_of, needs_device
 from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
     count_workers,
@@ -29,6 +30,7 @@ PREPARED_GB = 0.7  # A large unit has 300 MB of inputs for the starter's network
 # Each unit costs the driver tens of milliseconds, so units that pass through a GPU are large.
 GPU_UNIT_ROWS = 1024
 SLOW_UNIT_ROWS = 64  # A large model needs about a second per row on a CPU.
+MIN_LIGHT_ROWS = 32  # Light operators compute this many rows faster than a worker starts.
 USABLE_MEMORY = 0.7  # Workers may use this fraction of a machine's memory, as on Ray.
 
 
@@ -72,7 +74,8 @@ def size_pool(
     count = partial(count_workers, what, is_needed=is_needed)
     num_gpus = pool.num_gpus
     # Only Ray assigns GPUs, and hides them from workers that have not reserved one.
-    if num_gpus or (has_local_gpus() and _may_use_gpu(operators)):
+    must_hide_gpus = is_needed and has_local_gpus() and _may_use_gpu(operators)
+    if num_gpus or must_hide_gpus:
         start_ray()
     if num_gpus is None:
         num_gpus = default_gpus() if any(map(needs_device, operators)) else 0.0
@@ -130,6 +133,18 @@ def _choose_unit_rows(operators: Sequence[Operator], num_gpus: float) -> int:
     if has_small_inputs and not any(map(has_many_images, reads)):
         return GPU_UNIT_ROWS
     return UNIT_ROWS
+
+
+def count_min_unit_rows(operators: Sequence[Operator]) -> int:
+    """Return the fewest rows that are worth another worker without a GPU."""
+    reads = (name for operator in operators for name in operator.reads)
+    may_be_slow = (
+        _may_use_gpu(operators)
+        or not all(map(is_built_in, code_of(operators)))
+        or any(operator.sends_requests for operator in operators)
+        or any(name == "file" or has_many_images(name) for name in reads)
+    )
+    return 1 if may_be_slow else MIN_LIGHT_ROWS
 
 
 def _may_use_gpu(operators: Sequence[Operator]) -> bool:
