@@ -34,7 +34,7 @@ from nextscale.infra.image.pixels import decode, images_of, resize_crop
 from nextscale.infra.networks import devices
 from nextscale.operators.models.image_model import ImageModel
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.engine import on_ray
+from nextscale.pipelines.engine import on_ray, small_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.listing import list_source
@@ -119,7 +119,10 @@ def busy_fraction(
     recipe = build_recipe(tree)
     [samples] = index_sources(Run(recipe))
     dataset = fused_dataset if name == "fused" else on_ray._staged_dataset
-    with patch.object(on_ray, "_staged_dataset", dataset):
+    with (
+        patch.object(on_ray, "_staged_dataset", dataset),
+        patch.object(small_phases, "MAX_UNITS", 0),
+    ):
         started_s = time.time()
         score_source(recipe, recipe.sources[0], samples)
     starts, ends = np.loadtxt(device.log, ndmin=2).T

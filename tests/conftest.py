@@ -18,12 +18,10 @@ import time
 import warnings
 from collections import defaultdict
 from collections.abc import Generator, Iterator
-from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 from threadpoolctl import threadpool_limits
@@ -282,6 +280,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
     """
     from nextscale.infra import cluster, nodes
     from nextscale.infra.global_settings import STORE_WAIT
+    from nextscale.pipelines.engine import small_phases
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
@@ -291,11 +290,11 @@ def ray_session(s3_server: str) -> Iterator[None]:
         # Only pools with `num_gpus` use them, because each actor needs seconds to start.
         patch.setattr(nodes, "default_gpus", lambda: 0.0)
         patch.setattr(session, "is_ray_open", lambda: "ray_session" in _current_fixtures)
+        patch.setattr(small_phases, "MAX_UNITS", 0)  # The tests' small phases stand for large ones.
         _fail_at_ray_deprecations(patch)
         with cluster.session(num_cpus=4):
             patch.delenv("RAY_OVERRIDE_RESOURCES")
             patch.delenv(STORE_WAIT)  # for tests of stores that do not answer
-            _stop_log_monitor()
             yield
 
 
@@ -313,14 +312,6 @@ def _fail_at_ray_deprecations(patch: pytest.MonkeyPatch) -> None:
         log_warning(logger, message, *arguments, **options)
 
     patch.setattr(logging.Logger, "warning", warn)
-
-
-def _stop_log_monitor() -> None:
-    """End Ray's process that forwards logs. We read none, and it would take 5% of a core."""
-    for process in psutil.Process().children():
-        with suppress(psutil.Error):
-            if any(word.endswith("log_monitor.py") for word in process.cmdline()):
-                process.kill()
 
 
 @pytest.fixture(scope="session")

@@ -25,6 +25,7 @@ from nextscale.infra.tables.answer_files import warn_of_damage
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.asking.ask_worker import AskWorker, Report
 from nextscale.pipelines.asking.questions import Span
+from nextscale.pipelines.engine.idle_workers import release_idle_workers
 from nextscale.pipelines.engine.in_process import hold_crash_marker, start_ray_after_crash
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.pool import RunCosts
@@ -152,6 +153,8 @@ def _open_pool(job: Job, index: int, operator: RequestParameters) -> Iterator[Ca
         return call
 
     num_cpus, num_gpus = _count_resources(operator)
+    if num_gpus:
+        release_idle_workers()
     actor_class = ray.remote(AskWorker).options(
         num_cpus=num_cpus,
         num_gpus=num_gpus,

@@ -11,18 +11,19 @@ process or node dies. Only the last stage writes, with a file for each unit.
 
 Workers read and write the data themselves. Only summaries return to the driver, when their task
 ends. Finished batches are reported to an actor, the `Board`. `crashes` describes what happens if
-processes die.
+processes die. A small phase runs the same functions without Ray Data (see `small_phases`).
 
 Functions receive the job as an object reference inside a list, because Ray would replace a bare
 reference by its value in every call. A worker only unpickles the parts that it uses (`paged`).
 """
 
+import gc
 import logging
 import math
 import signal
 import sys
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import lru_cache, partial
 from itertools import groupby
@@ -42,6 +43,7 @@ from nextscale.infra.tables.names import stage_of
 from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
+from nextscale.pipelines.engine.idle_workers import release_idle_workers
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.paged import Paged
@@ -49,6 +51,12 @@ from nextscale.pipelines.engine.pool import unit_amounts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.ray_stages import RayStage, map_stages
 from nextscale.pipelines.engine.sizing import SizedPool, sum_model_gb
+from nextscale.pipelines.engine.small_phases import (
+    GpuStages,
+    Stage,
+    is_small_phase,
+    run_small_phase,
+)
 from nextscale.pipelines.engine.unit_types import Summary, Unit, to_block
 from nextscale.pipelines.engine.workers import MAX_TASK_S, Work
 from nextscale.pipelines.engine.zero_copy import from_column, to_column
@@ -111,18 +119,24 @@ def run_on_ray(
         closing(RefusedRequest()) as refused_request,
         repeat(refused_request.update, AUTOSCALER_INTERVAL_S),
     ):
-        for summary in _summaries(job, reference, units, sized):
+        is_small = is_small_phase(units, sized)
+        for summary in _summaries(job, reference, units, sized, is_small=is_small):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
             yield summary
 
 
 def _summaries(
-    job: Job, reference: ray.ObjectRef, units: list[Unit], sized: SizedPool
+    job: Job,
+    reference: ray.ObjectRef,
+    units: list[Unit],
+    sized: SizedPool,
+    *,
+    is_small: bool = False,
 ) -> Iterator[Summary]:
     """Run the units in rounds of one Ray dataset each, and yield the summary of each unit.
 
     A unit whose task keeps crashing is *postponed*. It runs again in a *watched* round, which finds
-    the crashing rows.
+    the crashing rows. With ``is_small``, only the units that plain tasks leave need a round.
 
     ``reference`` points to the jobs in the object store. Raises WorkerError if workers keep dying.
     """
@@ -133,7 +147,15 @@ def _summaries(
     num_lost_rounds = 0
     max_block_units = _units_per_block(sized, units) if sized.cpu_workers else 1
 
+    if is_small:
+        with closing(_run_small(sized, reference, rounds.start(None, 0))) as summaries:
+            for summary in summaries:
+                rounds.add(summary, units_per_task=1)
+                yield summary
+
     while rounds.waiting or rounds.postponed:
+        if pool.num_gpus:
+            release_idle_workers()
         # With GPUs, units pass through separate CPU and GPU stages. After crashes, one process runs
         # all stages instead, which reveals the crashing row and needs less memory.
         has_shrunk_batches = rounds.batch_rows != pool.batch_rows  # Crashes shrink the batches.
@@ -180,12 +202,30 @@ def _summaries(
                     "runs out: lower `unit_rows` or `workers` of its pool"
                 ) from error
         except ray.exceptions.RayTaskError as error:
-            if isinstance(error.cause, PluginError):
-                raise workers.with_reproduction(error.cause) from None
-            for kind in (WorkerError, ConfigError):
-                if isinstance(error.cause, kind):  # Ray Data has appended advice about retries.
-                    raise kind(str(error.cause).partition("\n")[0]) from None
-            raise error from None  # Hide Ray Data's stack frames.
+            raise _without_ray(error) from None  # Hide Ray Data's stack frames.
+
+
+def _without_ray(error: ray.exceptions.RayTaskError) -> Exception:
+    """Return the error to raise for a failed task. A user's mistake loses the text of Ray."""
+    if isinstance(error.cause, PluginError):
+        return workers.with_reproduction(error.cause)
+    for kind in (WorkerError, ConfigError):
+        if isinstance(error.cause, kind):  # Ray Data has appended advice about retries.
+            return kind(str(error.cause).partition("\n")[0])
+    return error
+
+
+def _run_small(sized: SizedPool, reference: ray.ObjectRef, units: list[Unit]) -> Generator[Summary]:
+    """Run the stages as plain tasks, and yield the summaries of the units that do not crash."""
+    finish: Stage = _run_units
+    gpu = None
+    if sized.cpu_workers:
+        finish = _finish_units
+        gpu = GpuStages(_prepare_units, _infer_units, _units_per_batch(sized, units), _end_phase)
+    try:
+        yield from run_small_phase(units, reference, sized, finish, gpu)
+    except ray.exceptions.RayTaskError as error:
+        raise _without_ray(error) from None
 
 
 def _count_tasks(sized: SizedPool, units: list[Unit]) -> int:
@@ -436,6 +476,15 @@ def _start_phase(job: ray.ObjectRef) -> tuple[Sequence[Job], Any, str]:
         release_models()  # Ray has reserved no memory for the models of earlier phases.
     limit_batch_rows(sys.maxsize)  # An earlier phase may have lowered the limit.
     return jobs, board, phase_id
+
+
+def _end_phase() -> None:
+    """Free the operators and models of this process, and their memory on a GPU."""
+    _unit_worker.cache_clear()
+    _start_phase.cache_clear()
+    release_models()
+    gc.collect()  # The modules of a network may refer to each other.
+    limit_batch_rows(sys.maxsize)
 
 
 @lru_cache(maxsize=1)

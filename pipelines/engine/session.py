@@ -19,6 +19,7 @@ from types import ModuleType
 
 from nextscale.infra.networks.memory import release_models
 from nextscale.infra.telemetry import without_telemetry
+from nextscale.pipelines.engine.idle_workers import release_idle_workers
 
 MIN_SECONDS = 20.0  # Twice the startup time of Ray and a PyTorch worker.
 WAIT_S = 600.0  # How long to wait for the nodes of a cluster by default.
@@ -90,7 +91,13 @@ def start_ray() -> None:
         _session.address, _session.num_cpus, _session.secrets, _session.modules, _session.wait_s
     )
     _session.block.enter_context(ray_session)
+    _session.block.callback(release_idle_workers)
     _session.is_started = True
+
+
+def is_in_session() -> bool:
+    """Return whether a `lazy_session` is open, whose end releases what its phases have kept."""
+    return _session is not None
 
 
 def is_ray_open() -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 from threadpoolctl import ThreadpoolController
 
 from nextscale.infra.store.fence import call_fenced, current_fences
+from nextscale.pipelines.engine.idle_workers import release_idle_workers
 from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
 
 
@@ -50,6 +51,8 @@ def as_ray_task(
     """
     import ray
 
+    if num_gpus:
+        release_idle_workers()
     # Fences stop a task from writing once this process has lost its lock on a table.
     fences = current_fences()
     task = ray.remote(lambda *values: call_fenced(fences, work, *values))
