@@ -211,7 +211,8 @@ import psutil, ray
 from nextscale.infra import cluster
 
 with cluster.session(num_cpus=8):
-    ray.get(ray.remote(lambda: None).remote())
+    actor = ray.remote(type("Actor", (), {})).remote()
+    ray.get(actor.__ray_ready__.remote())
     for process in psutil.Process().children(recursive=True):
         if process.status() != psutil.STATUS_ZOMBIE:
             print(*process.cmdline()[:3])
@@ -219,8 +220,8 @@ with cluster.session(num_cpus=8):
 
 
 @pytest.mark.nightly
-def test_a_session_only_starts_the_workers_that_its_tasks_need():
+def test_a_session_starts_no_worker_in_advance():
     output = subprocess.check_output([sys.executable, "-c", LIST_PROCESSES], text=True)
-    num_workers = output.count("ray::IDLE") + output.count("default_worker.py")
-    assert num_workers in (1, 2)  # Ray may start a second one while the task waits.
-    assert "log_monitor.py" not in output
+    assert output.count("ray::Actor") == 1
+    for unwanted in ("ray::IDLE", "default_worker.py", "log_monitor.py"):
+        assert unwanted not in output
