@@ -265,7 +265,8 @@ def main() -> None:
     small_tasks = run_recipe(work, "tasks", options.tiny_rows[0])
     driver_s["cropped"] = per_row([small_tasks], "cropped", "driver_s") / TASK_FACTOR
     print_growth(tiny)
-    print_start(web)
+    if len(web) > 1:
+        print_start(web)
     image_steps = [name for name in tiny[-1]["steps"] if name != OTHER]
     print_plan({name: plan_images(name, web, tiny, driver_s) for name in image_steps})
     print_first_query(tiny)
