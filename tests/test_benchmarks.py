@@ -177,12 +177,12 @@ CASES = {
         "packs_growth 300 --shards --hold-out 0.1", r"1% more: validation( +#){5}\n# packs"
     ),
     "peers-images": Case(
-        "peers images --rounds 1 --scale 0.0004 --without-peers",
-        r"\| images \| nextscale, default scores (\| # ){3}\| 1[01] \|",
+        "peers images --runs 1 --scale 0.0004 --without-peers",
+        r"\| images \| nextscale, default scores (\| # \(# to #\) ){2}\|  \| # \| 1[01] \|",
     ),
     "peers-texts": Case(
-        "peers text-quality text-duplicates --rounds 1 --scale 0.01 --without-peers",
-        r"\| text-quality \| nextscale (?s:.*)\| text-duplicates \| nextscale (\| # ){4}\|",
+        "peers text-quality text-duplicates --runs 1 --scale 0.01 --without-peers",
+        r"\| text-quality \| nextscale (?s:.*)\| text-duplicates \| nextscale \| # \(# to #\) \|",
     ),
     "quality-cameras": Case(
         "quality <checkouts> work --only cameras",

@@ -1,12 +1,15 @@
 """Compare nextscale with other tools, which process the same files, and print one table.
 
-    python -m benchmarks.peers [ROW ...] [--rounds 5] [--scale 1] [--without-peers]
+    python -m benchmarks.peers [ROW ...] [--runs 5] [--scale 1] [--without-peers]
 
 Each tool is installed in its own environment, `workspace/peers/NAME`. The tools take turns, so that
 a busy machine slows all of them. Speeds are items per second of CPU time, summed over all processes
 of a tool. The time for a tenth of the data is subtracted, which leaves out the start of workers and
 models. Memory is the peak of the sum of all processes, in which shared pages count once.
 The physical limit is the part of the work that no tool can avoid.
+
+Each figure is the median of the runs, with their range in brackets. Ratios are taken between the
+runs of the same turn. "Our share" is nextscale's CPU time divided by that of the other tool.
 """
 
 import argparse
@@ -73,7 +76,7 @@ class Measurement:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(ROWS))
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--runs", type=int, default=5, help="runs of each tool")
     parser.add_argument("--scale", type=float, default=1, help="share of the data")
     parser.add_argument(
         "--without-peers", action="store_true", help="Do not install and run the other tools."
@@ -82,14 +85,14 @@ def main() -> None:
     ENVIRONMENTS.mkdir(parents=True, exist_ok=True)
     if unknown := [row for row in arguments.rows if row not in ROWS]:
         parser.error(f"unknown row {unknown[0]}: choose from {', '.join(ROWS)}")
-    print(f"{date.today()}, {platform.machine()}, median of {arguments.rounds} runs\n")
-    print("| work | tool | per second and core | ratio to the limit | peak MiB | kept |")
-    print("|---|---|---|---|---|---|")
+    print(f"{date.today()}, {platform.machine()}, median of {arguments.runs} runs\n")
+    print("| work | tool | per second and core | times the limit | our share | peak MiB | kept |")
+    print("|---|---|---|---|---|---|---|")
     for row in arguments.rows or ROWS:
-        compare(row, arguments.rounds, arguments.scale, with_peers=not arguments.without_peers)
+        compare(row, arguments.runs, arguments.scale, with_peers=not arguments.without_peers)
 
 
-def compare(row: str, rounds: int, scale: float, *, with_peers: bool) -> None:
+def compare(row: str, num_runs: int, scale: float, *, with_peers: bool) -> None:
     """Run the programs of a row in turn, and print its lines of the table."""
     module, programs = ROWS[row]
     if not with_peers:
@@ -102,22 +105,36 @@ def compare(row: str, rounds: int, scale: float, *, with_peers: bool) -> None:
         large.mkdir()
         count = write_data(large, scale) - write_data(small, SMALL * scale)
         runs: dict[str, list[Measurement]] = {function: [] for function in programs}
-        for _ in range(rounds):
+        for _ in range(num_runs):
             for function, python in pythons.items():
                 start, run = (measure([python, module, function, str(f)]) for f in (small, large))
                 # In a test, the noise may exceed the work.
                 runs[function].append(replace(run, cpu_s=max(run.cpu_s - start.cpu_s, 1e-6)))
-    limits = [run.cpu_s for run in runs["limit"]]
+    # The first program after the limit does the same work as the other tool.
+    limit, ours, *_ = runs.values()
     for function, results in runs.items():
-        speed = count / statistics.median(run.cpu_s for run in results)
-        ratio = statistics.median(
-            limit / run.cpu_s for limit, run in zip(limits, results, strict=True)
-        )
-        memory = statistics.median(run.memory_mib for run in results)
+        environment = programs[function]
         tool = LABELS.get(function, function.partition("_")[0])
-        name = next((p for p in PACKAGES.get(programs[function], ()) if "==" in p), tool)
-        values = f"{speed:,.0f} | {ratio:.3f} | {memory:,.0f} | {results[0].kept:,}"
-        print(f"| {row} | {name} | {values} |", flush=True)
+        cells = [
+            row,
+            next((package for package in PACKAGES.get(environment, ()) if "==" in package), tool),
+            describe([count / run.cpu_s for run in results], ",.0f"),
+            describe(divide_times(results, limit), ".2f"),
+            describe(divide_times(ours, results), ".3f") if environment else "",
+            f"{statistics.median(run.memory_mib for run in results):,.0f}",
+            f"{results[0].kept:,}",
+        ]
+        print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def divide_times(runs: list[Measurement], others: list[Measurement]) -> list[float]:
+    """Return the CPU time of each run, divided by that of another program in the same turn."""
+    return [run.cpu_s / other.cpu_s for run, other in zip(runs, others, strict=True)]
+
+
+def describe(values: list[float], style: str) -> str:
+    """Return the median of some values and their range, in the format ``style``."""
+    return f"{statistics.median(values):{style}} ({min(values):{style}} to {max(values):{style}})"
 
 
 def install(name: str) -> str:

@@ -1,5 +1,6 @@
 """Read tars and decode their images. Curator's other stages for images need CLIP on a GPU."""
 
+import math
 import tarfile
 from collections.abc import Callable
 from pathlib import Path
@@ -7,18 +8,21 @@ from typing import Any
 from unittest import mock
 
 from benchmarks.peers import images
-from benchmarks.peers.on_ray import prepare_recipe, prepare_stages
+from benchmarks.peers.on_ray import NUM_CPUS, prepare_recipe, prepare_stages
 
 TAR_IMAGES = 1000
+# The small run must start as many workers as the large one, or their start would count as work.
+MIN_TARS = 2 * NUM_CPUS
 Work = Callable[[], dict[str, int]]
 
 
 def write_data(folder: Path, scale: float) -> int:
     count = images.write_data(folder, scale / 3)
     paths = sorted(folder.iterdir())
-    for first in range(0, count, TAR_IMAGES):
+    tar_images = min(TAR_IMAGES, math.ceil(count / MIN_TARS))
+    for first in range(0, count, tar_images):
         with tarfile.open(folder / f"{first}.tar", "w", format=tarfile.USTAR_FORMAT) as tar:
-            for path in paths[first : first + TAR_IMAGES]:
+            for path in paths[first : first + tar_images]:
                 tar.add(path, path.name)
                 path.unlink()
     return count
