@@ -138,7 +138,6 @@ class Schedules:
         return self.at(level)[sizes.index(best_size)]
 
 
-@lru_cache(maxsize=65_536)
 def nearest_size(height: int, width: int, sizes: Iterable[Size]) -> Size:
     """Return the size whose ratio is nearest to ``height / width`` on a log scale.
 
@@ -147,9 +146,10 @@ def nearest_size(height: int, width: int, sizes: Iterable[Size]) -> Size:
     if height <= 0 or width <= 0:
         raise ValueError(f"image size is {height} x {width}: both sides must be at least 1")
 
-    def distance(size: Size) -> Fraction:
-        """Return the larger aspect ratio divided by the smaller one, without rounding."""
-        quotient = Fraction(height * size[1], width * size[0])
-        return max(quotient, 1 / quotient)
+    def distance(size: Size) -> float:
+        """Return the larger aspect ratio divided by the smaller one."""
+        # A single division of integers rounds equal quotients equally, so ties remain ties.
+        first, second = height * size[1], width * size[0]
+        return first / second if first > second else second / first
 
     return min(sizes, key=distance)
