@@ -109,7 +109,7 @@ def border_scores(rgb: Pixels, small: Pixels | None = None) -> BorderScores:
     border_fraction = 0.0
     # Most images have no side of one colour, and skip the search at a higher resolution.
     if any(_count_flat_rows(side[:1]) for side in _sides(small)):
-        reduced = thumbnail(rgb, _MAX_SIDE)
+        reduced = halve_for_bars(rgb)
         height, width = reduced.shape[:2]
         # The size of a JPEG block after downscaling tells how far ringing can reach.
         block = ceil_div(_JPEG_BLOCK * height, rgb.shape[0])
@@ -188,13 +188,21 @@ def size_with_bars(height: int, width: int, geometry: str | None) -> tuple[int, 
     return height + 2 * int(top), width + 2 * int(left)  # Opposite bars are equally wide.
 
 
-def find_bars(rgb: Pixels) -> Bars:
+def halve_for_bars(rgb: Pixels) -> Pixels:
+    """Halve an image [h, w, 3] to the size at which bars and frames are measured."""
+    return thumbnail(rgb, _MAX_SIDE)
+
+
+def find_bars(rgb: Pixels, reduced: Pixels | None = None) -> Bars:
     """Return the padding of an image [h, w, 3] uint8. An image of one colour has none.
 
     Padding consists of two opposite bars of equal width in black, white or grey. Frames, single
     bars and the stripes of a flag may belong to the content, so they give empty `Bars`.
+
+    ``reduced`` is the result of `halve_for_bars`. It is computed if the caller does not have it.
     """
-    reduced = thumbnail(rgb, _MAX_SIDE)
+    if reduced is None:
+        reduced = halve_for_bars(rgb)
     height, width = reduced.shape[:2]
     jpeg_block = ceil_div(_JPEG_BLOCK * height, rgb.shape[0])
     top, bottom, left, right = _measure_bars(reduced, jpeg_block)

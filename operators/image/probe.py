@@ -1,20 +1,19 @@
 """Decode an image once: its metadata, its exact hash, and the pixels that other operators read."""
 
-import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.image.arrays import thumbnail
-from nextscale.infra.image.pixels import MAX_PIXELS, DecodeError, Pixels, decode, to_struct
-from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
+from nextscale.infra.image.pixels import MAX_PIXELS, Decoded, DecodeError, Pixels, decode, to_struct
+from nextscale.infra.schema import IMAGE_TYPE, column, hash_file, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.blurred_boxes import Boxes
-from nextscale.operators.image.borders import Bars, find_bars
+from nextscale.operators.image.borders import Bars, find_bars, halve_for_bars
 from nextscale.operators.image.detail import EDGE_SHARPNESS, measure_sharpness
 from nextscale.operators.operator import Operator
 
@@ -39,6 +38,20 @@ _METADATA = make_schema(
     ),
     column("sha256", pa.string(), "", "SHA-256 of the file's bytes as hex: exact duplicates"),
 )
+
+
+class Content(NamedTuple):
+    """An image as a `Probe` decodes it."""
+
+    decoded: Decoded  # The whole image, and the properties of its file.
+    bars: Bars
+    rgb: Pixels  # The pixels [h, w, 3] between the bars.
+    halved: Pixels  # The same pixels after any halving so far, from which a thumbnail continues.
+
+    @property
+    def crop(self) -> str | None:
+        """The value of the column ``crop``."""
+        return self.bars.geometry(self.decoded.height, self.decoded.width)
 
 
 @dataclass(frozen=True)
@@ -97,25 +110,42 @@ class Probe(Operator):
 
     def _open(self, data: bytes | None) -> tuple[dict[str, Any], Pixels, Pixels]:
         """Decode a file into its metadata columns, pixels and thumbnail. Raises DecodeError."""
-        values, rgb = self.decode_file(data)
-        return values, rgb, thumbnail(rgb)
-
-    def decode_file(
-        self, data: bytes | None, boxes: Boxes | None = None
-    ) -> tuple[dict[str, Any], Pixels]:
-        """Return a file's metadata columns, and its pixels [h, w, 3] with the ``boxes`` blurred.
-
-        Raises DecodeError.
-        """
         if data is None:
             raise DecodeError("missing_bytes", "the row has no bytes to decode")
+        content = self.decode_file(data)
+        decoded = content.decoded
+        _, _, height, width = content.bars.box(decoded.height, decoded.width)
+        values = {
+            "format": decoded.format,
+            "width": width,
+            "height": height,
+            "aspect": height / width,
+            "crop": content.crop,
+            "file_bytes": len(data),
+            "bytes_per_pixel": len(data) / (decoded.width * decoded.height),
+            "mode": decoded.mode,
+            "orientation": decoded.orientation,
+            "hdr": decoded.hdr,
+            "repaired": decoded.repaired,
+            "sha256": hash_file(data),
+        }
+        if decoded.unscaled is not None:
+            all_pixels = decoded.unscaled.rgb if len(content.rgb) < height else content.rgb
+            values[EDGE_SHARPNESS.name] = measure_sharpness(all_pixels)
+        return values, content.rgb, thumbnail(content.halved)
+
+    def decode_file(self, data: bytes, boxes: Boxes | None = None) -> Content:
+        """Decode a file, blur its ``boxes``, and remove its bars. Raises DecodeError."""
         decoded = decode(data, self.short_side, self.max_pixels, full_size=self.full_size)
         rgb = decoded.rgb
-
+        halved = rgb
         bars = Bars()
         if self.crop_bars:
-            bars = find_bars(rgb)
-        _, _, height, width = bars.box(decoded.height, decoded.width)
+            halved = halve_for_bars(rgb)
+            bars = find_bars(rgb, halved)
+        if not any(bars) and not boxes:
+            return Content(decoded, bars, rgb, halved)
+
         if any(bars):
             # The content must still have the wanted short side without the bars.
             side = bars.side_for(self.short_side, decoded.height, decoded.width)
@@ -125,27 +155,8 @@ class Probe(Operator):
                 rgb = decode(data, side, self.max_pixels).rgb
         if boxes:
             rgb = boxes.blur(replace(decoded, rgb=rgb))
-        if any(bars):
-            rgb = bars.crop(rgb)
-
-        values = {
-            "format": decoded.format,
-            "width": width,
-            "height": height,
-            "aspect": height / width,
-            "crop": bars.geometry(decoded.height, decoded.width),
-            "file_bytes": len(data),
-            "bytes_per_pixel": len(data) / (decoded.width * decoded.height),
-            "mode": decoded.mode,
-            "orientation": decoded.orientation,
-            "hdr": decoded.hdr,
-            "repaired": decoded.repaired,
-            "sha256": hashlib.sha256(data).hexdigest(),
-        }
-        if decoded.unscaled is not None:
-            all_pixels = decoded.unscaled.rgb if len(rgb) < height else rgb
-            values[EDGE_SHARPNESS.name] = measure_sharpness(all_pixels)
-        return values, rgb
+        rgb = bars.crop(rgb)
+        return Content(decoded, bars, rgb, halved=rgb)
 
 
 def _contents(column: pa.ChunkedArray) -> Iterator[bytes | None]:

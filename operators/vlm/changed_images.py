@@ -70,7 +70,7 @@ class ImageChanges:
 
         @cache
         def blur() -> Pixels:
-            return probe.decode_file(file.as_py(), boxes)[1]
+            return probe.decode_file(file.as_py(), boxes).rgb
 
         if boxes:
             blurred = digest(repr(boxes.corners.tolist()), repr(boxes.original))

@@ -78,13 +78,15 @@ def show_file(
     """
     if short_side > SHORT_SIDE:  # The probe's default must not limit a size that was asked for.
         probe = replace(probe, short_side=max(probe.short_side, short_side))
+    if crop == "":  # The scores have searched for bars already.
+        probe = replace(probe, crop_bars=False)
     decode_once = cache(partial(probe.decode_file, data))
     if not probe.crop_bars:
         crop = ""
     elif crop is None:
-        crop = decode_once()[0]["crop"] or ""
+        crop = decode_once().crop or ""
     view = View(file_hash or hash_file(data), min(probe.short_side, short_side), crop)
-    return Shown([view], lambda: [decode_once()[1]])
+    return Shown([view], lambda: [decode_once().rgb])
 
 
 def show_column(batch: pa.Table, name: str, short_side: int = SHORT_SIDE) -> list[Shown | None]:

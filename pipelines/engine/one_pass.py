@@ -152,7 +152,8 @@ class FollowerWorker:
         if self.gate is not None:
             is_selected = pc.and_(is_selected, self.gate(scored))
         rows = decoded.drop_columns(CONTENT_DIGEST).append_column(CONTENT_DIGEST, digests)
-        return rows.filter(is_selected)
+        # A filter copies all pixels, even if it removes no row.
+        return rows if pc.all(is_selected, skip_nulls=False).as_py() else rows.filter(is_selected)
 
     def write(self, part_fingerprint: str, start: int, tables: Sequence[pa.Table]) -> None:
         """Store the results for the unit at row ``start`` of a part of the earlier phase."""

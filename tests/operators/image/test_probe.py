@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 from PIL import ExifTags, Image, ImageOps
 
+from nextscale.infra.image.arrays import thumbnail
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.probe import Probe
@@ -136,3 +137,17 @@ def test_sliced_and_chunked_tables_get_the_hashes_of_their_own_rows(photos: Path
         [table(files).slice(3), table(files).slice(0, 0), table(files).slice(1, 3)]
     )
     assert Probe()(chunks)["sha256"].to_pylist() == [*hashes[3:], *hashes[1:4]]
+
+
+@pytest.mark.parametrize("crop_bars", [False, True])
+def test_the_thumbnail_shows_the_decoded_image(photos: Path, crop_bars: bool) -> None:
+    photo = Image.open(io.BytesIO(images(photos)[0])).convert("RGB")
+    files = []
+    for side, bar in [(200, 0), (300, 0), (401, 0), (501, 0), (401, 60)]:
+        file = io.BytesIO()
+        ImageOps.expand(photo.resize((700, side)), (0, bar)).save(file, "BMP")
+        files.append(file.getvalue())
+    batch = Probe(crop_bars=crop_bars)(table(files))
+    assert batch["crop"].is_valid().to_pylist() == [False] * 4 + [crop_bars]
+    for rgb, small in zip(images_of(batch), images_of(batch, "thumbnail"), strict=True):
+        assert np.array_equal(small, thumbnail(rgb))

@@ -147,8 +147,8 @@ def test_a_transformed_image_keeps_its_answer_if_the_decoder_changes_its_last_bi
     decode_file = Probe.decode_file
 
     def decode_differently(*arguments, **options):
-        values, rgb = decode_file(*arguments, **options)
-        return values, rgb ^ 1
+        content = decode_file(*arguments, **options)
+        return content._replace(rgb=content.rgb ^ 1)
 
     def curate(name, version, width=128):
         transform = {"use": "covers:cover", "reads": ["key"], "options": {"width": width}}
