@@ -105,11 +105,13 @@ def compare(row: str, num_runs: int, scale: float, *, with_peers: bool) -> None:
         large.mkdir()
         count = write_data(large, scale) - write_data(small, SMALL * scale)
         runs: dict[str, list[Measurement]] = {function: [] for function in programs}
-        for _ in range(num_runs):
+        for turn in range(1, num_runs + 1):
             for function, python in pythons.items():
                 start, run = (measure([python, module, function, str(f)]) for f in (small, large))
                 # In a test, the noise may exceed the work.
                 runs[function].append(replace(run, cpu_s=max(run.cpu_s - start.cpu_s, 1e-6)))
+                times = f"{run.cpu_s:.1f} - {start.cpu_s:.1f} CPU s"
+                print(f"{row}, turn {turn}, {function}: {times}", file=sys.stderr, flush=True)
     # The first program after the limit does the same work as the other tool.
     limit, ours, *_ = runs.values()
     for function, results in runs.items():

@@ -4,6 +4,7 @@ Curator uses its executor for Ray Data. Its default executor reserves a core for
 and so cannot stream on two cores.
 """
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +15,9 @@ def start_ray() -> Any:
     """Start Ray in the same way for both tools, and return its session, which must be kept."""
     from nextscale.infra.cluster import session
 
+    # By default, workers have a low priority. On a busy machine, they would then wait, and the
+    # polling of Ray's other processes would count as their work.
+    os.environ.update(RAY_worker_niceness="0")
     ray_session = session(num_cpus=NUM_CPUS)
     ray_session.__enter__()
     return ray_session
