@@ -30,7 +30,8 @@ class CompiledIdentifier(LanguageIdentifier):
         features, counts = _count_features(data, *self._automaton, len(self._weights))
         if not len(features):
             return np.zeros(len(self.nb_classes), np.float32)
-        scores: NDArray[np.float32] = np.log1p(counts) @ self._weights[features] + self.nb_pc
+        weights = self._weights.take(features, axis=0)  # Indexing would be slower.
+        scores: NDArray[np.float32] = np.log1p(counts) @ weights + self.nb_pc
         return scores
 
 

@@ -17,19 +17,22 @@ if TYPE_CHECKING:
 TOP = (2, 3, 4)  # For these n, only the most frequent n-gram counts.
 REPEATED = (5, 10)  # For these n, every repeated n-gram counts.
 
+# Each alternative starts with a fixed character, so that the search skips all other characters.
+# Lines are therefore matched together with the line break before them.
 _NOTATION = re.compile(
-    r"^ *```.*\n(?:(?! *```).*\n)* *```"  # Markdown code blocks.
+    r"\n *```.*\n(?:(?! *```).*\n)* *```"  # Markdown code blocks.
     r"|\$\$[^$]{1,2000}\$\$|\\\[(?:(?!\\[][])[\s\S]){1,2000}\\\]"  # Displayed formulas.
     r"|\\begin\{([\w*]+)\}(?:(?!\\begin\{\1\})[\s\S]){1,2000}?\\end\{\1\}"
     r"|\$[^\s$](?:[^$\n]{0,200}[^\s$])?\$(?!\d)"  # Inline formulas, but not prices.
-    r"|^[ \t]*(?:[][(){};,]+|end|\}? ?else ?[:{]?|(?:break|continue|pass|return);?)[ \t]*$",
+    r"|\n[ \t]*(?:[][(){};,]+|end|\}? ?else ?[:{]?|(?:break|continue|pass|return);?)[ \t]*$",
     re.MULTILINE,
 )
 
 
 def without_notation(text: str) -> str:
     """Return a text without formulas, blocks of code, and lines that only structure code."""
-    return _NOTATION.sub("", text)
+    prose = _NOTATION.sub(lambda match: "\n" if match[0][0] == "\n" else "", f"\n{text}")
+    return prose[1:]
 
 
 def line_fractions(lines: Sequence[str]) -> tuple[float, float]:

@@ -11,7 +11,6 @@ space, so word-based measures do not apply to languages without spaces.
 
 import hashlib
 import json
-import re
 import unicodedata
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
@@ -31,7 +30,6 @@ ROLES = ("system", "user", "assistant")
 STOP_WORDS = frozenset("the be to of and that have with".split())
 
 _BULLETS = tuple("•‣◦▪●-*")
-_SPACES = re.compile("  +")
 _ELLIPSES = ("...", "…")
 _SENTENCE_ENDS = tuple('.!?"”。！？')
 
@@ -194,8 +192,12 @@ def _nonblank_lines(text: str) -> list[str]:
 def normalize(text: str) -> str:
     """Return the text in NFC, with single spaces as the only white space."""
     text = unicodedata.normalize("NFC", text).replace("\n", " ")
+    if not text.isprintable():
+        return " ".join(text.split())
     # A printable text has no other white space than spaces, and need not be split into words.
-    return _SPACES.sub(" ", text).strip() if text.isprintable() else " ".join(text.split())
+    while "  " in text:  # Each pass halves every run of spaces.
+        text = text.replace("  ", " ")
+    return text.strip()
 
 
 def read_texts(

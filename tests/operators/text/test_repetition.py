@@ -87,3 +87,16 @@ def test_repeated_lines_are_counted_as_a_fraction_of_lines_and_of_characters() -
     assert line_fractions(["a", "bb", "a", "a"]) == (0.5, pytest.approx(2 / 5))
     assert line_fractions(["a", "b"]) == (0.0, 0.0)
     assert line_fractions([]) == (0.0, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("text", "prose"),
+    [
+        ("}\nend\n  else:\nthe end", "\n\n\nthe end"),
+        ("```\ncode\n```\nA\n  ```py\nb\n ``` c", "\nA\n c"),
+        ("a ```\nb\n```", "a ```\nb\n```"),
+        ("$x$ costs $5 or $6\n$$y\nz$$\\[w\\]", " costs $5 or $6\n"),
+    ],
+)
+def test_notation_is_removed_from_any_line_and_leaves_the_line_breaks(text, prose):
+    assert repetition.without_notation(text) == prose
