@@ -86,7 +86,8 @@ def load_codebook(path: str | Path = "") -> "Codebook":
 
     from nextscale.tokenize_offline.model.tokenizer import create_quantizer
 
-    with torch.device("meta"):
+    # The device "meta" would skip the random values, but it imports modules for most of a second.
+    with torch.random.fork_rng(devices=()):
         quantizer = create_quantizer(read_settings(path))
     _load_weights(quantizer, path, prefix="quantizer.")
     return quantizer.requires_grad_(False).embedded_codebook

@@ -267,15 +267,16 @@ class ExtractCodes(Operator):
             For each row, the converted document, or an error dict if the conversion fails, or None
             if the row has failed in an earlier step.
         """
+        has_failed = batch["error"].is_valid().to_pylist()
+        tasks = batch["task"].to_pylist()
         for row, doc_id in enumerate(batch["doc_id"].to_pylist()):
-            if batch["error"][row].is_valid:
+            if has_failed[row]:
                 yield None
                 continue
 
             try:
                 stored = batch["segments"][row].as_py()
-                task = batch["task"][row].as_py()
-                segments, images = self._convert_document(stored, doc_id, task)
+                segments, images = self._convert_document(stored, doc_id, tasks[row])
             except DecodeError as error:
                 yield {"stage": CODES_STAGE, "type": error.type, "message": str(error)}
                 continue
@@ -491,7 +492,7 @@ class ExtractCodes(Operator):
 
 def _optional_value(batch: pa.Table, name: str, row: int) -> Any:
     """Return a row's value in a column, or None if the batch does not have this column."""
-    return batch[name][row].as_py() if name in batch.column_names else None
+    return batch[name][row].as_py() if batch.schema.get_field_index(name) >= 0 else None
 
 
 def _max_waiting_images(batch_rows: int) -> int:

@@ -8,7 +8,6 @@ caption cannot end a document and a message cannot end another turn.
 """
 
 import base64
-import hashlib
 import itertools
 import json
 import lzma
@@ -21,7 +20,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.hub import explain_loading, find_checkpoint
+from nextscale.infra.networks.hub import explain_loading, find_checkpoint, hash_file
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.schema import digest, vocabulary_id
 
 END_OF_TEXT = "<|endoftext|>"
@@ -73,7 +73,11 @@ def load(source: str = "") -> TextTokenizer:
 
     Raises ConfigError if the source has no tokenizer or no end-of-text token.
     """
-    return _load_transformers(source) if source else _load_bundled()
+    if not source:
+        return _load_bundled()
+    with explain_loading(source, "a text tokenizer"):
+        folder = _download(source)
+    return _load_transformers(source, folder)
 
 
 def num_rows(source: str = "") -> int:
@@ -100,8 +104,7 @@ def identity(source: str = "") -> str:
     It is stored with the tokens, so that ids of two vocabularies are never mixed.
     """
     if not source:
-        content = hashlib.sha256(_bundled_path().read_bytes()).hexdigest()
-        return digest("text", _PATTERN, *_SPECIAL, content)
+        return digest("text", _PATTERN, *_SPECIAL, hash_file(_bundled_path()))
     return vocabulary_id(source)
 
 
@@ -144,12 +147,13 @@ def _download(source: str) -> Path:
     return find_checkpoint(source).download(("*token*.json", "vocab.*"), also=_OTHER_FILES)
 
 
-def _load_transformers(source: str) -> TextTokenizer:
+@cache_models(2)  # Loading takes up to seconds, and several checks of a run need the tokenizer.
+def _load_transformers(source: str, folder: Path) -> TextTokenizer:
     """Wrap a tokenizer of `transformers`. Raises ConfigError if it has no end-of-text token."""
     from transformers import AutoTokenizer
 
     with explain_loading(source, "a text tokenizer"):
-        tokenizer = AutoTokenizer.from_pretrained(_download(source), trust_remote_code=False)
+        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
     vocabulary = tokenizer.get_vocab()
     end = vocabulary.get(END_OF_TEXT, tokenizer.eos_token_id)
     if end is None:
@@ -191,7 +195,9 @@ def _create_encoder(tokenizer: Any) -> Callable[[str], list[int]]:
             spellings[id_] = [token.id for char in name for token in backend.model.tokenize(char)]
 
     def encode(text: str) -> list[int]:
-        ids: list[int] = backend.encode(text, add_special_tokens=False).ids
+        # Only this method does not track the offsets of the tokens, which saves a fifth.
+        [encoding] = backend.encode_batch_fast([text], add_special_tokens=False)
+        ids: list[int] = encoding.ids
         if spellings.keys().isdisjoint(ids):
             return ids
         return [part for id_ in ids for part in spellings.get(id_, (id_,))]

@@ -76,6 +76,15 @@ def test_a_tokenizer_loads_from_a_transformers_folder(tmp_path: Path) -> None:
     assert text.identity(source) != identity_before
 
 
+def test_a_tokenizer_is_only_loaded_again_after_its_files_have_changed(tmp_path: Path) -> None:
+    source = str(build_folder(tmp_path))
+    tokenizer = text.load(source)
+    assert text.load(source) is tokenizer
+    file = tmp_path / "tokenizer.json"
+    file.write_bytes(file.read_bytes() + b"\n")
+    assert text.load(source) is not tokenizer
+
+
 def test_a_hub_id_can_select_a_revision_and_downloads_no_weights(hub, tmp_path: Path) -> None:
     folder = build_folder(tmp_path / "words")
     (folder / "model.safetensors").write_bytes(b"large")
