@@ -203,9 +203,10 @@ def _with_coverage(
 
 
 def _summarize(recipes: Iterable[Recipe], documents: Documents) -> None:
-    """Log what each dataset has kept and lost, with the documents of its level."""
+    """Store and log what each dataset has kept and lost, with the documents of its level."""
     for recipe in recipes:
         save_record(recipe.storage, documents[recipe.tokens_name])
+        save_summary(recipe.storage, recipe.dataset)
         log_kept_samples(recipe)
 
 
@@ -229,9 +230,14 @@ def _tokenize(
         datasets.phases[recipe.tokens_name] = phase
         return select_needed(recipe, phase, components)
 
-    selections = list_selections(mixture, recipes, recipe.dataset)
-    steps = select_steps(recipe, "tokenize")
-    tables = update_recipe(recipe, steps, yes=yes, selections=selections, select_documents=select)
+    tables = update_recipe(
+        recipe,
+        select_steps(recipe, "tokenize"),
+        yes=yes,
+        selections=list_selections(mixture, recipes, recipe.dataset),
+        select_documents=select,
+        is_interim=bool(components),  # Their prefixes may have to grow.
+    )
     datasets.documents[recipe.tokens_name] = tables[Tables.DOCUMENTS.of(recipe.dataset)]
 
 

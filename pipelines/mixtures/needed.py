@@ -29,6 +29,8 @@ from nextscale.pipelines.stages.pack.blocks import Block, name_block, split_bloc
 from nextscale.pipelines.stages.pack.selection import count_repeats
 from nextscale.pipelines.stages.pack.spec import PackComponent
 
+# Texts need no network. This many tokenize about as fast as the rounds that they make unnecessary.
+TEXTS_AHEAD = 4_000
 _SELECTIONS = "selections"
 """A key in the documents' metadata. It maps each part's inputs to its selection and its version."""
 
@@ -49,6 +51,8 @@ def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackCompone
         components: The mixture's components with these documents. With none, the phase only keeps
             the documents that have tokens.
     """
+    if not recipe.has_images:
+        components = list(map(_look_ahead, components))
     if any(item.fraction == 1 and not (item.where or item.tasks) for item in components):
         return phase
     storage = recipe.storage
@@ -84,6 +88,15 @@ def select_needed(recipe: Recipe, phase: Phase, components: Sequence[PackCompone
 
     metadata = phase.metadata | {_SELECTIONS: selections}
     return replace(partial_phase, input=NeededInput(job, tuple(parts)), metadata=metadata)
+
+
+def _look_ahead(component: PackComponent) -> PackComponent:
+    """Extend a short prefix to `TEXTS_AHEAD` samples. The packs still use the short one."""
+    if component.prefix is None or not component.decisions:
+        return component
+    min_fraction = min(1.0, TEXTS_AHEAD / max(component.decisions[0].num_rows, 1))
+    prefix = component.prefix._replace(fraction=max(component.fraction, min_fraction))
+    return replace(component, prefix=prefix)
 
 
 def _describe_block(block: Block | None) -> str:

@@ -13,7 +13,7 @@ import pytest
 
 import nextscale
 from nextscale.operators.operator import Operator
-from nextscale.pipelines.mixtures import components, extents
+from nextscale.pipelines.mixtures import components, extents, needed
 from nextscale.pipelines.mixtures.checks import load_recipes
 from nextscale.pipelines.mixtures.dag import mix
 from nextscale.pipelines.mixtures.recipe import load_mixture
@@ -94,6 +94,7 @@ def test_photos_edits_and_clips_are_only_encoded_if_they_are_packed():
 @pytest.mark.parametrize("max_epochs", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_shares_without_a_budget_pack_the_documents_of_all_tokens(monkeypatch, max_epochs):
     monkeypatch.setattr(extents, "MIN_TEXTS", 1)
+    monkeypatch.setattr(needed, "TEXTS_AHEAD", 0)
     save_texts("few", 12)
     save_texts("many", 400)
     shares = {"many": 3, "few": {"share": 2, "max_epochs": max_epochs}}

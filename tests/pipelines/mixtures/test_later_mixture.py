@@ -16,7 +16,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.mixtures import components
+from nextscale.pipelines.mixtures import components, needed
 from nextscale.pipelines.mixtures.dag import mix
 from nextscale.pipelines.mixtures.needed import select_needed
 from nextscale.pipelines.mixtures.recipe import load_mixture
@@ -118,6 +118,7 @@ def test_mixtures_only_tokenize_what_they_select_and_do_not_undo_each_other():
 @pytest.mark.integration
 def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch):
     monkeypatch.setattr(TextRecipe, "samples_per_part", 100)
+    monkeypatch.setattr(needed, "TEXTS_AHEAD", 0)
     by = "((metadata->>'n')::INT % 4 = 0)::VARCHAR"
     balance = {"by": by, "target": {"true": 0.5, "false": 0.5}, "max_repeats": 3}
     scores = [{"name": "s", "operators": ["minhash"]}]
@@ -143,6 +144,31 @@ def test_a_budget_tokenizes_few_more_documents_than_it_packs(monkeypatch):
     # Packs that were written from all tokens stay, as do those of the prefix.
     assert mix("reference.yaml").packs == reference.packs
     assert mix("budget.yaml").packs == result.packs
+
+
+@pytest.mark.integration
+def test_tokenizing_texts_ahead_saves_rounds_and_keeps_the_shards(monkeypatch):
+    def pack(num_ahead):
+        """Return the shards, the number of tokenized texts, and how many phases that took."""
+        shutil.rmtree("workspace", ignore_errors=True)
+        monkeypatch.setattr(needed, "TEXTS_AHEAD", num_ahead)
+        mix(save_mixture("budget", num_tokens=1200))
+        shards = [path.read_bytes() for path in sorted(Path("workspace/packs").rglob("*.tar"))]
+        query = """SELECT count(*) FROM runs WHERE "table" LIKE 'tokens/%' AND rows_computed > 0"""
+        with catalog.connect(Storage("workspace"), query=query) as con:
+            [(num_phases,)] = con.execute(query).fetchall()
+        return shards, count_tokenized()[1], num_phases
+
+    save_texts(400)
+    shards, num_tokenized, num_phases = pack(num_ahead=0)
+    assert shards
+    assert num_tokenized < 170
+    assert num_phases > 1
+
+    shards_ahead, num_tokenized, num_phases = pack(num_ahead=250)
+    assert shards_ahead == shards
+    assert 220 < num_tokenized < 280
+    assert num_phases == 1
 
 
 @pytest.mark.integration
