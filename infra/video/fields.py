@@ -5,9 +5,10 @@ progressive video with both fields, and many progressive videos are marked as in
 """
 
 from fractions import Fraction
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from nextscale.infra.lazy_modules import cv2
 
@@ -20,34 +21,55 @@ _BLOCK = 16  # The side of the examined blocks, in pixels.
 _COMBED_FRACTION = 0.6
 _COMBED_FRACTION_IF_FLAGGED = 0.1
 
+_FORMATS_WITH_LUMA_PLANE = ("yuv420p", "yuv422p", "yuv444p")
+_LUMA_TOLERANCE = 3  # This covers the narrower range of stored luma, and the rounding of grey.
+_LUMA_THRESHOLD_FACTOR = 0.75
+
 
 def is_combed(frame: "av.VideoFrame") -> bool:
     """Return whether a frame shows combing: the alternating lines of interlaced motion."""
     if frame.format.is_rgb or min(frame.height, frame.width) < _BLOCK:
         return False  # RGB videos are animations, whose colours are often dithered.
 
+    threshold = _COMBED_FRACTION_IF_FLAGGED if frame.interlaced_frame else _COMBED_FRACTION
+    # FFmpeg converts HD to grey by way of RGB, which takes ten times as long as the test itself.
+    # The stored luma is nearly the same, so a lenient test of it already rules out most frames.
+    if frame.format.name in _FORMATS_WITH_LUMA_PLANE:
+        plane = frame.planes[0]
+        luma = np.frombuffer(plane, np.uint8).reshape(-1, plane.line_size)
+        fraction = _measure_combing(luma[: plane.height, : plane.width], _LUMA_TOLERANCE)
+        if fraction <= _LUMA_THRESHOLD_FACTOR * threshold:
+            return False
     grey = frame.reformat(format="gray", threads=1).to_ndarray()
-    # Average horizontally. This removes dithering and fine textures, but not combing.
-    size = frame.width // 4, frame.height
-    lines = cv2.resize(grey, size, interpolation=cv2.INTER_AREA).astype(np.int16)
+    return _measure_combing(grey, tolerance=0) > threshold
 
-    # In a comb, three successive steps between lines go up, down and up, or the reverse. With the
-    # middle step negated, all three then have the same sign.
-    steps = lines[1:] - lines[:-1]
-    first = steps[:-2]
-    second = -steps[1:-1]
-    third = steps[2:]
-    lowest = np.minimum(np.minimum(first, second), third)
-    highest = np.maximum(np.maximum(first, second), third)
-    amplitude = np.maximum(lowest, -highest)  # It is positive if the steps alternate.
+
+def _measure_combing(grey: NDArray[Any], tolerance: int) -> float:
+    """Return the largest fraction of a block in which the lines of an image [h, w] alternate.
+
+    The steps between lines may be ``tolerance`` grey levels too small.
+    """
+    # Average horizontally. This removes dithering and fine textures, but not combing.
+    height, width = grey.shape
+    lines = cv2.resize(grey, (width // 4, height), interpolation=cv2.INTER_AREA)
+
+    # In a comb, three successive steps between lines go up, down and up, or the reverse. OpenCV
+    # clips negative differences to 0, so the amplitude is 0 unless the steps alternate.
+    up = cv2.subtract(lines[1:], lines[:-1])
+    down = cv2.subtract(lines[:-1], lines[1:])
+    amplitude = np.maximum(
+        np.minimum(np.minimum(up[:-2], down[1:-1]), up[2:]),
+        np.minimum(np.minimum(down[:-2], up[1:-1]), down[2:]),
+    )
 
     # Lines of the same field are similar, unlike the lines of a fine texture.
-    change_in_field = np.maximum(abs(first - second), abs(second - third))
-    alternates = (amplitude > _MIN_STEP) & (change_in_field < amplitude)
+    change_in_field = cv2.absdiff(lines[2:], lines[:-2])
+    limit = np.maximum(np.maximum(change_in_field[:-1], change_in_field[1:]), _MIN_STEP)
+    alternates = (amplitude > limit - tolerance).astype(np.uint8)
 
-    fractions = cv2.blur(alternates.astype(np.float32), (_BLOCK // 4, _BLOCK))
-    threshold = _COMBED_FRACTION_IF_FLAGGED if frame.interlaced_frame else _COMBED_FRACTION
-    return bool(fractions.max() > threshold)
+    block_width = _BLOCK // 4
+    counts = cv2.boxFilter(alternates, -1, (block_width, _BLOCK), normalize=False)
+    return int(counts.max()) / (block_width * _BLOCK)
 
 
 def deinterlace(frame: "av.VideoFrame", height: int) -> "av.VideoFrame":

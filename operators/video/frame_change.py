@@ -5,6 +5,7 @@ all of its details, but it shows nothing new.
 """
 
 import math
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.operators.video.flow.camera_motion import fit_camera, warp
+from nextscale.operators.video.flow.camera_motion import fit_camera, median, warp
 from nextscale.operators.video.flow.optical_flow import Flow
 
 # These values were chosen on the split `tune` of benchmarks/quality/neighbours.csv.
@@ -27,6 +28,7 @@ _MIN_OVERLAP = 0.3  # Frames are not aligned if they would share a smaller fract
 _CAMERA_FLOW = Flow(method="dis", short_side=128)
 
 _Cells = NDArray[np.float32]
+_Mask = NDArray[np.bool_]
 
 
 def measure_change(first: Pixels, second: Pixels, *, is_static: bool = False) -> float:
@@ -44,6 +46,8 @@ def measure_change(first: Pixels, second: Pixels, *, is_static: bool = False) ->
     max_shift = _MAX_STATIC_SHIFT if is_static else _MAX_SHIFT
     whole_view = np.ones((height, width), np.bool_)
     unaligned = _new_fraction(first_cells, second_cells, whole_view, max_shift)
+    if unaligned == 0:  # No alignment can find less.
+        return 0.0
 
     [flow] = _CAMERA_FLOW.flow([(first, second)])
     assert flow is not None
@@ -56,19 +60,19 @@ def measure_change(first: Pixels, second: Pixels, *, is_static: bool = False) ->
     return min(unaligned, _new_fraction(first_cells, aligned_cells, is_shared, max_shift))
 
 
-def _new_fraction(
-    first: _Cells, second: _Cells, is_shared: NDArray[np.bool_], max_shift: int
-) -> float:
+def _new_fraction(first: _Cells, second: _Cells, is_shared: _Mask, max_shift: int) -> float:
     """Return the fraction of shared cells whose colour the other frame does not have nearby."""
-    second = second + np.median((first - second)[is_shared], axis=0)
-    distances = np.maximum(
-        _colour_distance(first, second, max_shift), _colour_distance(second, first, max_shift)
-    )
-    return float((distances[is_shared] > _MIN_DIFFERENCE).mean())
+    is_new = np.zeros_like(is_shared)
+    # NumPy is several times as fast on separate channels.
+    for first_channel, second_channel in zip(cv2.split(first), cv2.split(second), strict=True):
+        equally_bright = second_channel + median((first_channel - second_channel)[is_shared])
+        is_new |= _is_outside_range(first_channel, equally_bright, max_shift)
+        is_new |= _is_outside_range(equally_bright, first_channel, max_shift)
+    return float(is_new[is_shared].mean())
 
 
-def _colour_distance(cells: _Cells, other: _Cells, max_shift: int) -> _Cells:
-    """Return how far each cell's colour is outside the range of the nearby cells of ``other``."""
+def _is_outside_range(cells: NDArray[Any], other: NDArray[Any], max_shift: int) -> _Mask:
+    """Return which cells [h, w] are far outside the range of the nearby cells of ``other``."""
     window = np.ones((2 * max_shift + 1, 2 * max_shift + 1), np.uint8)
     distances = np.maximum(cells - cv2.dilate(other, window), cv2.erode(other, window) - cells)
-    return np.asarray(distances.max(axis=2), np.float32)
+    return np.asarray(distances > _MIN_DIFFERENCE)

@@ -30,7 +30,8 @@ def find_unusable(frames: Sequence[Frame]) -> dict[int, str]:
 
     reasons = {}
     for index, rgb in images.items():
-        if np.ptp(thumbnail(rgb, _THUMBNAIL_SIDE), axis=(0, 1)).max() < _MIN_RANGE:
+        channels = np.unstack(thumbnail(rgb, _THUMBNAIL_SIDE), axis=2)
+        if all(np.ptp(channel) < _MIN_RANGE for channel in channels):
             reasons[index] = "the frame has one colour"
         elif contrasts[index] < normal_contrast and _is_fading(frames[index]):
             reasons[index] = "the frame is part of a fade"
@@ -61,4 +62,7 @@ def _levels(rgb: Pixels) -> NDArray[np.float64]:
     """Return the quantiles of an image's brightness, from 0 to 255."""
     # Subsampling gives the same quantiles at every size, whereas averaging lowers the contrast.
     step = max(1, min(rgb.shape[:2]) // _THUMBNAIL_SIDE)
-    return np.quantile(rgb[::step, ::step].mean(axis=2), _QUANTILES)
+    red, green, blue = np.unstack(rgb[::step, ::step], axis=2)  # `mean` would be much slower.
+    brightness = (red.astype(np.float64) + green + blue) / 3
+    # `np.quantile` is faster on sorted values.
+    return np.quantile(np.sort(brightness, axis=None), _QUANTILES)

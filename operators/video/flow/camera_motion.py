@@ -80,7 +80,7 @@ def fit_camera(flow: FlowField, mask: NDArray[np.bool_] | None = None) -> Camera
         if is_used.any():
             points = points[is_used]
             sampled = sampled[is_used]
-    median_length = float(np.median(np.hypot(sampled[:, 0], sampled[:, 1])))
+    median_length = float(median(np.hypot(sampled[:, 0], sampled[:, 1])))
     tolerance = _MIN_FLOW_ERROR + _RELATIVE_FLOW_ERROR * median_length
 
     # Fit shift, zoom and rotation first. Planar motion adds shear and perspective, and is only used
@@ -119,7 +119,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     second_grey = grey(second)
     warped_by_camera, is_valid = warp(second_grey, camera.flow)
     # Flicker and exposure change the whole frame and are not motion. Every fourth row is enough.
-    brightness_offset = float(np.median(first_grey[::4]) - np.median(warped_by_camera[::4]))
+    brightness_offset = float(median(first_grey[::4]) - median(warped_by_camera[::4]))
     if abs(brightness_offset) > _EXPOSURE_CHANGE:  # Overexposed areas lose their detail.
         is_valid &= np.maximum(first_grey, warped_by_camera) < _OVEREXPOSED
 
@@ -127,7 +127,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     camera_error = difference(first_grey, warped_by_camera + brightness_offset)
     flow_error = difference(first_grey, warp(second_grey, flow)[0] + brightness_offset)
     improvement = camera_error - flow_error
-    noise = max(float(np.median(camera_error)), 2.0)
+    noise = max(float(median(camera_error)), 2.0)
 
     # The errors have one value per cell of 2 x 2 pixels, so subsample the rest to match. The
     # residual is the measured flow minus the camera's flow.
@@ -137,7 +137,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     residual_length = lengths(camera.residual[::CELL, ::CELL])
     # The error of flow grows with its length, and some frames have a high error everywhere.
     expected_error = _MIN_FLOW_ERROR + _RELATIVE_FLOW_ERROR * lengths(camera_flow)
-    tolerance = np.maximum(1.5 * expected_error, 3 * np.median(residual_length))
+    tolerance = np.maximum(1.5 * expected_error, 3 * median(residual_length))
 
     is_moving = (residual_length > tolerance) & (improvement > 3 * noise) & is_valid
     # A cell moves more clearly if its flow both fits better and differs more from the camera's.
@@ -218,6 +218,14 @@ def _drop_artefacts(
         if is_near_camera_shift and evidence[is_region].mean() < _MIN_EVIDENCE:
             regions = np.where(is_region, 0, regions).astype(np.int32)
     return regions
+
+
+def median(values: NDArray[np.floating]) -> np.floating:
+    """Return `np.median` of finite values. For a small image, sorting is several times as fast."""
+    ordered = np.sort(values, axis=None)
+    lower: np.floating = ordered[(len(ordered) - 1) // 2]
+    upper: np.floating = ordered[len(ordered) // 2]
+    return (lower + upper) / 2
 
 
 def grey(rgb: Pixels) -> Grey:

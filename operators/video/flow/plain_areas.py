@@ -19,6 +19,7 @@ from nextscale.operators.video.flow.camera_motion import (
     average,
     fit_camera,
     lengths,
+    median,
     warp,
 )
 
@@ -52,7 +53,9 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
 
     def error_of(field: FlowField) -> Grey:
         """Return how much the frames differ around each cell when this flow aligns them."""
-        warped, _ = warp(second_half, np.asarray(field[::2, ::2] / 2, np.float32))
+        # This takes every second vector, much faster than NumPy does.
+        halved = cv2.resize(field, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_NEAREST)
+        warped, _ = warp(second_half, np.asarray(halved / 2, np.float32))
         return _variance(first_half - warped)
 
     # The background rests, unless camera motion aligns the textured cells better.
@@ -62,17 +65,18 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
     camera = _camera_flow(flow, has_texture)
     if camera is not None:
         camera_error = error_of(camera)
-        if np.median(camera_error[has_texture]) < np.median(background_error[has_texture]):
+        if median(camera_error[has_texture]) < median(background_error[has_texture]):
             background = camera
             background_error = camera_error
 
     # A cell (4 x 4 pixels) moves on its own if the measured flow aligns it much better than the
     # background's motion does.
     flow_error = error_of(flow)
-    noise = _NOISE_FACTOR * float(np.median(np.minimum(background_error, flow_error)))
+    noise = _NOISE_FACTOR * float(median(np.minimum(background_error, flow_error)))
     is_moving = background_error > _MIN_ERROR_RATIO * flow_error + max(noise, _MIN_ERROR)
 
-    cell_residual = (flow - background)[_CELL // 2 :: _CELL, _CELL // 2 :: _CELL]
+    centres = slice(_CELL // 2, None, _CELL)
+    cell_residual = flow[centres, centres] - background[centres, centres]
     is_plain = ~has_texture & ~is_moving
     inferred = background + _to_pixels(_outline_flow(is_plain, is_moving, cell_residual))
 
@@ -81,7 +85,8 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
     is_flow_reliable = is_moving | (
         has_texture & (_varies_both_ways(first_half) | (background_error > _TEXTURE_VARIANCE))
     )
-    return np.where(_to_pixels(is_flow_reliable)[..., None], flow, inferred)
+    mask = _to_pixels(is_flow_reliable).astype(np.uint8)
+    return np.asarray(cv2.copyTo(flow, mask, inferred), np.float32)
 
 
 def find_texture(rgb: Pixels) -> Mask:
@@ -145,7 +150,9 @@ def _cell_means(halved: Grey) -> Grey:
 
 def _variance(halved: Grey) -> Grey:
     """Return the variance around each cell, as the mean of the three channels."""
-    return np.asarray((_cell_means(halved * halved) - _cell_means(halved) ** 2).mean(2))
+    # NumPy reduces a short last axis slowly.
+    red, green, blue = cv2.split(_cell_means(halved * halved) - _cell_means(halved) ** 2)
+    return np.asarray((red + green + blue) / 3, np.float32)
 
 
 def _varies_both_ways(halved: Grey) -> Mask:
@@ -167,4 +174,4 @@ def _varies_both_ways(halved: Grey) -> Mask:
 
 def _to_pixels(cells: NDArray[Any]) -> NDArray[Any]:
     """Enlarge an array with one entry per cell to one entry per pixel."""
-    return cells.repeat(_CELL, axis=0).repeat(_CELL, axis=1)
+    return cells.repeat(_CELL, axis=1).repeat(_CELL, axis=0)  # Whole rows are the fastest to copy.

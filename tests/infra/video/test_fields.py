@@ -2,11 +2,13 @@
 
 from pathlib import Path
 
+import av
 import numpy as np
 import pytest
 from av.video.reformatter import Interpolation
 
 from nextscale.infra.video.decode import probe, read_frames
+from nextscale.infra.video.fields import is_combed
 from nextscale.infra.video.stream import open_stream
 from tests.synthetic_videos import BAR_SPEED, write_bar
 
@@ -38,3 +40,15 @@ def test_a_still_video_that_is_marked_as_interlaced_keeps_all_lines(tmp_path: Pa
     # The frame equals PyAV's plain conversion to RGB, which does not deinterlace.
     exact = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
     assert np.array_equal(frame.rgb, decoded.to_ndarray(format="rgb24", interpolation=exact))
+
+
+@pytest.mark.parametrize("pixel_format", ["yuv420p", "yuv444p", "yuv420p10le"])
+def test_the_faintest_comb_is_found_with_and_without_a_plane_of_luma(pixel_format: str) -> None:
+    def has_comb(step: int) -> bool:
+        planes = np.full((3, 64, 100), 128, np.uint8)  # The stored lines are padded at this width.
+        planes[0, 32::2, 80:] += step
+        frame = av.VideoFrame.from_ndarray(planes, format="yuv444p")
+        return is_combed(frame.reformat(format=pixel_format))
+
+    # Grey has a wider range than luma, so a step of 6 exceeds the limit of 6 grey levels.
+    assert [has_comb(step) for step in (0, 4, 6, 40)] == [False, False, True, True]
