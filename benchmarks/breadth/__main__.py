@@ -11,7 +11,7 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-ROWS = ("texts", "videos", "store", "datasets", "commands")
+ROWS = ("texts", "mixture", "videos", "clips", "store", "datasets", "commands")
 
 
 def main() -> None:
