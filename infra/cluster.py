@@ -58,6 +58,7 @@ ALLOCATOR = {
 }
 # Each core already has a worker. Logs are not needed, because failed rows store their errors.
 OPENCV = {"OPENCV_FOR_THREADS_NUM": "1", "OPENCV_LOG_LEVEL": "SILENT"}
+TOKENIZERS = {"TOKENIZERS_PARALLELISM": "false"}
 # Ray 2.61 retries the task of an unresponsive node only when the connection to its worker ends. By
 # default, this takes six minutes.
 KEEPALIVE = {
@@ -66,7 +67,7 @@ KEEPALIVE = {
 }
 # All processes of a session get these variables. With `STORE_WAIT` set, workers also wait for a
 # store that has never answered them.
-ENVIRONMENT = ALLOCATOR | OPENCV | KEEPALIVE | {STORE_WAIT: str(STORE_WAIT_S)}
+ENVIRONMENT = ALLOCATOR | OPENCV | TOKENIZERS | KEEPALIVE | {STORE_WAIT: str(STORE_WAIT_S)}
 # Hide the GPUs from workers that have not reserved one.
 ENVIRONMENT["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "1"
 CONNECT_TIMEOUT_S = 10

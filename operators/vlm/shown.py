@@ -78,7 +78,7 @@ def show_file(
     """
     if short_side > SHORT_SIDE:  # The probe's default must not limit a size that was asked for.
         probe = replace(probe, short_side=max(probe.short_side, short_side))
-    if crop == "":  # The scores have searched for bars already.
+    elif crop == "":  # The scores have searched the same pixels for bars already.
         probe = replace(probe, crop_bars=False)
     decode_once = cache(partial(probe.decode_file, data))
     if not probe.crop_bars:
