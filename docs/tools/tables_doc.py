@@ -14,6 +14,7 @@ from typing import get_args
 
 import pyarrow as pa
 
+from docs.tools.shared_rows import Row, SectionRows, split_rows
 from nextscale.infra.schema import (
     AMENDMENTS,
     CANDIDATE,
@@ -56,6 +57,7 @@ QUERIES = tuple(re.findall(r"\n([^\n]+)\n\n```sql\n(.+?);\n```", TEXT, re.DOTALL
 """(question, SQL)"""
 
 _, OPERATORS = get_args(NamedOperator)
+COLUMNS_HEADER = "| column | type | unit | meaning |\n|---|---|---|---|"
 DUCKDB_TYPES = {
     "string": "varchar",
     "binary": "blob",
@@ -256,14 +258,31 @@ UNLISTED_COLUMNS = {
 """Columns that come from the name of a table, or that only some tables of a view have."""
 
 
-def document() -> str:
-    """Return the text of docs/reference/tables.md."""
-    tables = [
-        f"## {name}\n\n`{path}` {meaning}\n\n"
-        "| column | type | unit | meaning |\n|---|---|---|---|\n"
-        + "".join(f"| {_cells(field)} |\n" for field in view_fields(name, schema))
-        for name, path, meaning, schema in TABLES
-    ]
+def document(*, links_shared_columns: bool = True) -> str:
+    """Return the text of docs/reference/tables.md.
+
+    Args:
+        links_shared_columns: Whether a table links to the columns that it shares with another.
+            Otherwise, each table describes all its columns.
+    """
+    links = {name: f"[{name}](#{re.sub('[<>]', '', name)})" for name, *_ in TABLES}
+    rows = {
+        links[name]: [_row(field) for field in view_fields(name, schema)]
+        for name, _, _, schema in TABLES
+    }
+    # `samples` comes first, so that it describes the columns of the tables that precede it.
+    split = split_rows({links["samples"]: rows[links["samples"]]} | rows)
+    tables = []
+    for name, path, meaning, _ in TABLES:
+        link = links[name]
+        columns = split[link] if links_shared_columns else SectionRows(rows[link], {})
+        blocks = [f"## {name}", f"`{path}` {meaning}"]
+        if columns.shared:
+            blocks.append(columns.describe_shared("columns"))
+        if columns.own:
+            lines = [f"| {' | '.join(row)} |" for row in columns.own]
+            blocks.append("\n".join([COLUMNS_HEADER, *lines]))
+        tables.append("\n\n".join(blocks) + "\n")
     text = TEXT.replace("<!-- tables -->\n", "\n".join(tables))
     return text.replace("<!-- operators -->\n", "".join(_operator_rows()))
 
@@ -299,12 +318,12 @@ def _operator_rows() -> Iterator[str]:
         if tables:
             yield f"| {name} | see `{tables[0]}` |  |  |  |\n"
             continue
-        yield from (f"| {name} | {_cells(field)} |\n" for field in columns)
+        yield from (f"| {name} | {' | '.join(_row(field))} |\n" for field in columns)
 
 
-def _cells(field: pa.Field) -> str:
+def _row(field: pa.Field) -> Row:
     cells = (field.name, _type(field.type), *unit_and_meaning(field))
-    return " | ".join(cell.replace("|", "\\|") for cell in cells)
+    return tuple(cell.replace("|", "\\|") for cell in cells)
 
 
 def _type(type_: pa.DataType) -> str:
@@ -318,9 +337,8 @@ def _type(type_: pa.DataType) -> str:
 
 def describe_views() -> str:
     """Return the descriptions in `document` as JSON, for the comments of ``catalog.sql``."""
-    sections = dict(
-        re.findall(r"^## ([^\n]+)\n\n(.+?)(?=^## |\Z)", document(), re.DOTALL | re.MULTILINE)
-    )
+    page = document(links_shared_columns=False)
+    sections = dict(re.findall(r"^## ([^\n]+)\n\n(.+?)(?=^## |\Z)", page, re.DOTALL | re.MULTILINE))
     views = {}
     for heading, text in sections.items():
         if heading[0].islower() and heading != "operators":
