@@ -402,7 +402,7 @@ def check_declaration(operator: Operator) -> None:
         if is_custom(operator) and field.name in (*_MEDIA, "caption"):
             raise ConfigError(f"operator {name_of(operator)} {_describe_replacement(field.name)}")
         # DuckDB 2.0 cannot read float16 from Arrow, and misses such values in Parquet files
-        # (findings/duckdb_bloom_filter_hides_float16.sh). Rules do not read embeddings.
+        # with a Bloom filter. Rules do not read embeddings.
         if "halffloat" in str(field.type) and field.name not in ("embedding", "embeddings"):
             raise ConfigError(
                 f"operator {name_of(operator)}: `{field.name}` has the type float16, which rules "

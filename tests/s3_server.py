@@ -1,8 +1,7 @@
 """Run moto's S3 server, and make each request atomic, as S3 does.
 
 The script prints its port. The threads of moto 5.2.5 share its objects without a lock. Two
-conditional writes of one key can therefore both succeed, which would give a lease two owners (see
-findings/moto_conditional_writes_both_succeed.sh).
+conditional writes of one key can therefore both succeed, which would give a lease two owners.
 """
 
 import io

@@ -15,7 +15,7 @@ def restore_highlights(image: Image.Image, data: bytes) -> None:
 
     Pillow 13 rounds the brightest values up to 256, which overflows to 0. OpenCV therefore decodes
     the file ``data`` again. Raises DecodeError ``unsupported_mode`` if OpenCV cannot do so and the
-    image contains a 0, which may be an overflow (findings/pillow_jpeg2000_white_is_black.sh).
+    image contains a 0, which may be an overflow.
     """
     # Read the bit depth from the codestream, which is the whole file or lies in its "jp2c" box.
     start = 0 if data.startswith(_CODESTREAM) else data.index(_CODESTREAM, data.index(b"jp2c"))

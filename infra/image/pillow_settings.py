@@ -46,8 +46,7 @@ def open_image(data: bytes) -> ImageFile.ImageFile:
         with suppress(SyntaxError):  # A file with the brand mif1 or msf1 may also be an AVIF.
             return pillow_heif.HeifImageFile(io.BytesIO(data))  # type: ignore[no-untyped-call]
     if _EXTENDED_WEBP.match(data) and data[20] & _WEBP_ANIMATION:
-        # The canvas around the frames is transparent, but Pillow 13 needs this flag to show that
-        # (findings/pillow_short_webp_loses_transparency.sh).
+        # Without this flag, Pillow 13 reads the transparent canvas around the frames as black.
         data = data[:20] + bytes([data[20] | _WEBP_ALPHA]) + data[21:]
     return Image.open(io.BytesIO(data), formats=_PILLOW_FORMATS)
 

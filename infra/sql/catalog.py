@@ -54,8 +54,8 @@ _KINDS_BY_VIEW = {
     **dict.fromkeys(training.COLUMNS, (TRACES,)),
 }
 _ALL_KINDS = frozenset(kind.value for kind in Tables) | {"runs", TAGS, TRACES}
-# With `read_json_auto`, DuckDB 2.0 keeps 32 MB of memory for each file, and fails at 60 runs
-# (findings/duckdb_union_of_json_files.sh).
+# The types are listed, because DuckDB 2.0 reserves 32 MiB for each JSON file whose types it detects
+# with `union_by_name`, and then runs out of memory at 60 runs.
 _RUN_COLUMNS = {
     "VARCHAR": "user host recipe dataset table fingerprint row_spec device_class git_commit python "
     "retry limited_by",
@@ -99,8 +99,7 @@ def connect(
         from nextscale.infra.sql.s3_client import ListedS3
 
         # DuckDB 2.0 prefetches 1 MB for each list column in a row group. In tables with images, the
-        # other columns are far smaller than that, so use a short read-ahead instead
-        # (findings/duckdb_nested_columns_read_a_megabyte.sh).
+        # other columns are far smaller than that, so use a short read-ahead instead.
         has_media = re.search("documents|frames|candidates", query.lower()) is not None
         client = ListedS3(ahead_bytes=8 << 10 if has_media else 0)
         statements.append(f"SET disable_parquet_prefetching = {has_media}")

@@ -12,8 +12,7 @@ from nextscale.infra.tables.names import SHARD_INDEXES, SHARD_LIST_FILE
 from nextscale.infra.tables.records import TableRecord
 
 KEEP_TRY = {"disabled_optimizers": "common_subexpressions"}
-"""DuckDB 2.0 would move repeated subexpressions out of a TRY, where their errors are not caught
-(findings/duckdb_try_and_shared_parts.sh)."""
+"""DuckDB 2.0 would move repeated subexpressions out of a TRY, which then misses their errors."""
 NO_HIVE = "hive_partitioning = false"
 """Without this option, DuckDB turns a folder such as ``source=laion`` in a path into a column."""
 

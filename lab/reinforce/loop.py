@@ -492,8 +492,7 @@ def _sample_group(run: _ReinforceRun, model: Decoder, number: int, size: int) ->
     """
     config = run.config
     prompt_index = number % len(run.prompts)
-    # Hash the two numbers, because PyTorch's generator reads only the lowest 32 bits of a seed
-    # (findings/torch_seeds_have_32_bits.sh).
+    # Hash the two numbers, because PyTorch's generator reads only the lowest 32 bits of a seed.
     seed = int(digest(str(config.seed), str(number))[:8], 16)
     # The trained scales are sampled without guidance, because the loss uses unguided probabilities.
     guidance = (1.0,) * config.trained_scales + (config.guidance,)

@@ -31,7 +31,7 @@ COUNTERS = {
 FAILED_ROWS = Counter("nextscale_failed_rows", "Failed rows by stage and type", (*LABELS, "reason"))
 ROWS_LEFT = Gauge("nextscale_rows_left", "Rows that a running phase has not finished", LABELS)
 MAX_REASONS = 20  # Limits a phase's labels, because custom operators may write any error type.
-# Ray 2.60 drops a gauge that was not set for 20 s (findings/ray_gauge_disappears.sh).
+# Ray 2.60 drops a gauge that was not set for 20 s.
 REFRESH_S = 5.0
 
 

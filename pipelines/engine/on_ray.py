@@ -177,8 +177,8 @@ def _summaries(
             )
         try:
             dataset = make_dataset(sized, reference, round_units)
-            # Ray's dashboard shows this name. A slash would break the path of its log file
-            # (findings/ray_data_name_with_a_slash.sh).
+            # Ray's dashboard shows this name. Ray 2.61 also puts it into the path of a log file,
+            # where a slash raises FileNotFoundError.
             dataset.set_name(f"{stage_of(table)}-{table}".replace("/", "-"))
             for summary in cast(Iterable[Summary], dataset.iter_rows()):
                 num_lost_rounds = 0
