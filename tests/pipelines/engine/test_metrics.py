@@ -53,6 +53,16 @@ def test_the_number_of_failure_reason_labels_is_limited(monkeypatch):
     assert len(set(labels)) == metrics.MAX_REASONS + 1
 
 
+def test_the_gauge_is_set_repeatedly_while_no_row_finishes(monkeypatch):
+    """Ray drops a gauge that was not set for 20 s."""
+    assert metrics.REFRESH_S < 20
+    updates = threading.Semaphore(0)
+    monkeypatch.setattr(metrics, "REFRESH_S", 0.01)
+    monkeypatch.setattr(metrics.ROWS_LEFT, "set", lambda *_: updates.release())
+    with metrics.PhaseMetrics(Progress("scores/p/x", 100)):
+        assert all(updates.acquire(timeout=30) for _ in range(3))
+
+
 def series(name, values, **labels):
     text = ", ".join(f'{key}="{value}"' for key, value in labels.items())
     return {"series": f"{name}{{{text}}}", "values": values}
