@@ -52,6 +52,11 @@ SETTING_BY_TERM = {
     "self_correction": "tokenize.operator.rate",
     "resolution": "documents.level",
 }
+# A similar key is not enough advice for these former keys, because their values may not fit it.
+ADVICE_BY_FORMER_KEY = {
+    "frames.min_change": "its scale changed in 0.4.0. Remove it if you chose its value for an "
+    "earlier version, or else rename it to `min_new_content`",
+}
 
 
 class _Loader(yaml.SafeLoader):
@@ -212,6 +217,8 @@ def _check_size(cls: type, name: str, value: object, where: str) -> None:
 
 def _suggest_key(cls: type, key: str, place: str) -> str:
     """Return advice for a ``key`` that the dataclass of the section at ``place`` does not have."""
+    if advice := ADVICE_BY_FORMER_KEY.get(_dotted_key(place, key)):
+        return advice
     if key in SETTING_BY_TERM and cls.__module__.startswith("nextscale."):
         return f"did you mean `{SETTING_BY_TERM[key]}`?"
 

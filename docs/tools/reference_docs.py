@@ -171,7 +171,7 @@ def operators() -> Iterator[str]:
 
 def _describe(page: str) -> Iterator[str]:
     """Yield the sections of a page."""
-    sections, rows, recipe_operators = _collect_sections()
+    sections, rows = _collect_sections()
     for class_, section in sections.items():
         if section.page == page:
             yield f"## {section.title}"
@@ -179,14 +179,28 @@ def _describe(page: str) -> Iterator[str]:
             for block in _show_rows(rows[section.link], "key type default meaning", "keys"):
                 yield block.replace(f"]({page}#", "](#")
     if page == "recipes.md":
-        for class_ in recipe_operators:
+        for class_ in _find_operator_sections(sections, rows):
             yield f"## {class_.__name__}"
-            yield f"This section has the keys of the operator {sections[class_].link}."
+            yield f"The reference of operators has these keys under {sections[class_].link}."
+
+
+def _find_operator_sections(
+    sections: dict[type, Section], rows: dict[str, SectionRows]
+) -> list[type]:
+    """Return the dataclasses that recipes contain, but that operators.md describes."""
+    contained = [class_ for class_, section in sections.items() if section.page == "recipes.md"]
+    num_own_sections = len(contained)
+    for class_ in contained:  # The loop also visits the classes that it appends.
+        type_names = " ".join(row[1] for row in rows[sections[class_].link].own)
+        for other, section in sections.items():
+            if section.link in type_names and other not in contained:
+                contained.append(other)
+    return contained[num_own_sections:]
 
 
 @cache
-def _collect_sections() -> tuple[dict[type, Section], dict[str, SectionRows], list[type]]:
-    """Return each dataclass's section, the rows by link, and the operators that recipes contain.
+def _collect_sections() -> tuple[dict[type, Section], dict[str, SectionRows]]:
+    """Return each dataclass's section, and the rows of each section by its link.
 
     A dataclass has one section, even if both recipes and operators contain it.
     """
@@ -208,13 +222,7 @@ def _collect_sections() -> tuple[dict[type, Section], dict[str, SectionRows], li
     # Base classes come first, so that their sections state the shared keys.
     bases = [*SHARED_RECIPE_KEYS.values(), *SHARED_OPERATOR_KEYS.values()]
     split = split_rows({sections[c].link: rows[c] for c in dict.fromkeys([*bases, *rows])})
-    recipe_types = {row[1] for c in rows if sections[c].page == "recipes.md" for row in rows[c]}
-    recipe_operators = [
-        operator
-        for operator in OPERATORS.values()
-        if any(sections[operator].link in type_ for type_ in recipe_types)
-    ]
-    return sections, split, recipe_operators
+    return sections, split
 
 
 def _keys(class_: type, sections: dict[type, Section]) -> list[Row]:

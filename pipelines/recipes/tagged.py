@@ -36,6 +36,9 @@ def read_recipe(name: str | Path, overrides: config.Overrides = ()) -> dict[str,
     tree |= {key: today[key] for key in TODAY if key in today}
     # The tag's samples have the overrides, and the file may have changed since.
     tree.pop("overrides", None)
+    # Tags exist since 0.4.0, so their `min_change` already has the scale of `min_new_content`.
+    if "min_change" in (frames := tree.get("frames") or {}):
+        frames["min_new_content"] = frames.pop("min_change")
     return config.with_overrides(tree, overrides)
 
 

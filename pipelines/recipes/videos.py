@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES
 from nextscale.infra.tables.names import Tables
@@ -77,7 +78,7 @@ class Frames:
     min_frames: int = 2  # Minimum number of kept frames. A clip with fewer gets no document.
     # The fraction of a frame that must differ from the previous kept one, at the packed size and
     # without the camera's motion. Frames with less change are only kept to reach `min_frames`.
-    min_change: float = 0.015
+    min_new_content: float = 0.015
     # Whether frames on both sides of a cut may be kept, as in the paper (5.4). Otherwise, all come
     # from the shot in which the most frames qualify.
     across_cuts: bool = False
@@ -90,6 +91,9 @@ class Frames:
     limit_s: float = 60.0  # Time limit for decoding one clip, in seconds. A slower clip fails.
     # The workers that select the frames.
     pool: Pool = field(default_factory=lambda: Pool(unit_rows=16, batch_rows=4))
+
+    def __post_init__(self) -> None:
+        check_range(self, ("min_new_content",), 0, 1)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -69,7 +69,7 @@ def frame_operators(recipe: FrameSettings) -> tuple[Operator, ...]:
             level=documents.level,
             max_frames=section.max_frames,
             min_frames=section.min_frames,
-            min_change=section.min_change,
+            min_change=section.min_new_content,
             across_cuts=section.across_cuts,
             flow=section.flow,
             dis_first=section.dis_first,

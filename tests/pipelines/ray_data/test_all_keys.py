@@ -91,7 +91,7 @@ CLIP_CASES = [
     {
         "frames": FRAMES
         | {"sharpest_within_s": 0, "min_candidates": 4, "max_candidates": 6, "max_frames": 3}
-        | {"min_frames": 1, "min_change": 0.02, "across_cuts": True, "dis_first": False}
+        | {"min_frames": 1, "min_new_content": 0.02, "across_cuts": True, "dis_first": False}
         | {"rule": {"rule": "paper"}, "limit_s": 99},
         "transitions": REQUEST | {"prompt": "After {caption|nothing}?", "max_value_characters": 99},
     },
