@@ -1,4 +1,4 @@
-"""The queries of docs/guides/questions.md give the right answers in plain DuckDB.
+"""The queries of docs/guides/inspect.md give the right answers in plain DuckDB.
 
 The references are the input files, the decoded packs, and the inputs and outputs of the model.
 """
@@ -28,7 +28,7 @@ from tests.pipelines.train.conftest import MODEL
 
 pytestmark = pytest.mark.integration
 
-GUIDE = (Path(__file__).parents[3] / "docs/guides/questions.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[3] / "docs/guides/inspect.md").read_text(encoding="utf-8")
 QUERIES = dict(re.findall(r"### (.+?)\n.*?```sql\n(.+?)```", GUIDE, re.DOTALL))
 
 
