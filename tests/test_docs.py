@@ -183,6 +183,18 @@ def test_links_lead_to_files(page: Path) -> None:
         assert "://" in link or (ROOT / page.parent / link).exists(), link
 
 
+def test_the_common_errors_quote_messages_of_the_code() -> None:
+    page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
+    quotes = re.findall(r"(?m)^\| `(.+?)` \|", page)
+    packages = ("infra", "operators", "pipelines", "tools")
+    files = [file for package in packages for file in (ROOT / package).rglob("*.py")]
+    code = "".join(file.read_text(encoding="utf-8") for file in files)
+    # This joins the strings that continue on the next line.
+    code = re.sub(r'"\n +f?"', "", code)
+    assert len(quotes) == 10
+    assert [quote for quote in quotes if quote not in code] == []
+
+
 @pytest.mark.parametrize("name", ["images", "videos"])
 def test_the_architecture_shows_the_dags_that_run(name: str) -> None:
     code = (ROOT / f"pipelines/{name}.py").read_text(encoding="utf-8")

@@ -101,7 +101,8 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
     bucket, ray_address, smolvlm, tmp_path
 ):
     write_shard(bucket, 0)
-    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", README.read_text()))
+    _, section = README.read_text().split("## The paper's job on a cluster")
+    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", section))
     outputs = []
     # Each token is slow on a CPU, so the server ends an answer after its first paragraph.
     with serve_llama_cpp(smolvlm, "--reverse-prompt", "\n\n") as server:

@@ -33,7 +33,8 @@ NAMES = ("astronaut", "chelsea", "china", "coffee", "flower")
 STORY = (
     "The ferry left the harbour shortly after sunrise, and most of the passengers stayed on deck "
     "to watch the islands pass. A teacher explained to her class how the old lighthouse was built, "
-    "while two fishermen argued about the weather that they expected for the evening."
+    "while two fishermen argued about the weather that they expected for the evening. "
+    "Nobody noticed the seals that were resting on the rocks."
 )
 OTHER_STORY = (
     "Good bread needs only flour, water, salt and patience. Mix the dough in the evening, leave it "
@@ -379,6 +380,7 @@ INPUTS: dict[str, Callable[[str, Tree], object]] = {
     "videos": write_reshaped_table,
     "my/benchmark": write_benchmark,
     "data/koala": write_koala,
+    "my/texts": write_texts,
     "data/web": write_texts,
     "data/chats": write_chats,
     "data/pages": write_pages,

@@ -27,7 +27,8 @@ from tests.pipelines.conftest import this_process
 from tests.pipelines.projects import TINY_MODEL, command, select
 
 TUTORIAL = ROOT / "docs/tutorial.md"
-PAGES = [ROOT / "README.md", TUTORIAL, *sorted(ROOT.glob("docs/guides/*.md"))]
+GUIDES = sorted(ROOT.glob("docs/guides/*.md"))
+PAGES = [ROOT / "README.md", ROOT / "docs/concepts.md", TUTORIAL, *GUIDES]
 # These replace the sizes, folders and devices that a test cannot have.
 SMALLER = {
     "/data/": "data/",

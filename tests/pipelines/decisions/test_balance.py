@@ -277,7 +277,7 @@ def test_most_of_an_ordinary_source_stays() -> None:
     assert all(count_kept(counts) >= 0.65 * sum(counts) for counts in ordinary)
 
 
-def test_the_guide_shows_what_the_default_does() -> None:
+def test_the_benchmarks_show_what_the_default_does() -> None:
     rows = []
     for name, counts in REAL_TOPICS.items():
         kept = count_kept(counts)
@@ -285,8 +285,8 @@ def test_the_guide_shows_what_the_default_does() -> None:
         shares = (kept / sum(counts), max(counts) / sum(counts), after)
         cells = [name, ", ".join(map(str, counts[:5])), *(f"{share:.0%}" for share in shares)]
         rows.append(f"| {' | '.join(cells)} |")
-    guide = Path(__file__).parents[3] / "docs/guides/meaning.md"
-    assert "\n".join(rows) in guide.read_text(), "\n".join(rows)
+    page = Path(__file__).parents[3] / "benchmarks/curation.md"
+    assert "\n".join(rows) in page.read_text(), "\n".join(rows)
 
 
 def curate_topics(topics: list[Any], **balance: Any) -> tuple[Counter[str], list[str]]:
