@@ -26,6 +26,7 @@ from nextscale.packing import codebook
 from nextscale.pipelines.engine import idle_workers, session, sizing, small_phases
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.engine.tasks import as_ray_task
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from tests.pipelines.conftest import this_process
@@ -149,6 +150,15 @@ def test_a_large_phase_gets_the_gpus_of_idle_workers(tmp_path, monkeypatch):
         run_model(tmp_path, "large")
         wait_for_free_gpus()
     assert len(processes(tmp_path / "infer")) == 2
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("small")
+def test_a_task_that_needs_all_gpus_does_not_wait_for_idle_workers(tmp_path):
+    with session.lazy_session():
+        run_model(tmp_path, "small")
+        start = as_ray_task(os.getpid, num_gpus=ray.cluster_resources()["GPU"])
+        assert ray.get(start(), timeout=idle_workers.MAX_IDLE_S / 2) != os.getpid()
 
 
 def test_a_cluster_that_may_grow_keeps_no_gpu_worker(monkeypatch):

@@ -107,7 +107,7 @@ def test_the_command_line_asks_before_it_repeats_expensive_work(
     changed = recipe(scores=[{"name": "g", "operators": ["colour"]}])
     monkeypatch.setattr("nextscale.pipelines.recipes.load.load_recipe", lambda *_: changed)
     # The command exits with status 0 at the point where the work would start.
-    monkeypatch.setattr(command, "open_dataset_run", lambda *_: sys.exit(0))
+    monkeypatch.setattr(command, "open_dataset_run", lambda *_, **__: sys.exit(0))
     # The user types the answer. None means that there is no terminal.
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
     monkeypatch.setattr("sys.stdin.isatty", lambda: answer is not None)
