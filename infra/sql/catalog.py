@@ -54,8 +54,8 @@ _KINDS_BY_VIEW = {
     **dict.fromkeys(training.COLUMNS, (TRACES,)),
 }
 _ALL_KINDS = frozenset(kind.value for kind in Tables) | {"runs", TAGS, TRACES}
-# The types are listed, because DuckDB 2.0 reserves 32 MiB for each JSON file whose types it detects
-# with `union_by_name`, and then runs out of memory at 60 runs.
+# The types are listed, because DuckDB 2.0.0 reserves 32 MiB for each JSON file that it reads
+# with `union_by_name`, and then runs out of memory at 60 runs. Version 2.0.1 does not.
 _RUN_COLUMNS = {
     "VARCHAR": "user host recipe dataset table fingerprint row_spec device_class git_commit python "
     "retry limited_by",

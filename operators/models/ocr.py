@@ -112,8 +112,8 @@ def read_without_denormals(path: Path) -> bytes:
     """Return a serialized ONNX model in which all denormal float32 weights are zero.
 
     Numbers below 1e-38 do not affect the output, but Intel processors multiply them slowly,
-    which triples the text detector's time. onnxruntime's option for this would also
-    change all other arithmetic of the calling thread.
+    which triples the text detector's time. onnxruntime's option for this would also change all
+    other arithmetic of the calling thread.
     """
     import onnx
 

@@ -252,17 +252,6 @@ def test_catalog_sql_works_from_any_folder(tmp_path: Path) -> None:
         assert rows(con, "SELECT count(*) FROM runs") == [(1,)]
 
 
-def test_the_view_of_many_runs_needs_little_memory(tmp_path: Path) -> None:
-    """With `union_by_name`, DuckDB would reserve 32 MiB for each run."""
-    storage = Storage(str(tmp_path))
-    for number in range(100):
-        storage.write_json(f"runs/{number}.json", {"table": "a", "rows_in": number})
-    write_catalog(storage)
-    with duckdb.connect(config={"memory_limit": "256MB", "threads": 1}) as con:
-        con.execute((tmp_path / "catalog.sql").read_text())
-        assert rows(con, "SELECT count(rows_in) FROM runs") == [(100,)]
-
-
 def test_saved_views_of_two_workspaces_work_side_by_side(tmp_path: Path) -> None:
     for name, folder in (("first", "a,b"), ("second", "owner's")):
         storage = Storage(str(tmp_path / folder))
