@@ -2,7 +2,8 @@
 
 Uses py3langid 0.4, a naive Bayes classifier over byte n-grams for 140 languages (M. Lui,
 T. Baldwin, "langid.py: An Off-the-shelf Language Identification Tool", ACL 2012; retrained by
-A. Barbaresi). The package contains the model.
+A. Barbaresi). The package contains the model. fastText and CLD2 are more accurate on whole pages,
+but less on texts as short as captions and chats.
 """
 
 import importlib.util
