@@ -43,8 +43,10 @@ def prepare_recipe(folder: str, tree: dict[str, Any], until: str) -> Callable[[]
     import shutil
 
     import nextscale
+    from nextscale.pipelines.engine import small_phases
     from nextscale.pipelines.recipes.load import build_recipe
 
+    small_phases.MAX_UNITS = 0  # These few units stand for a large job, which uses Ray Data.
     shutil.rmtree(f"{folder}-workspace", ignore_errors=True)
     recipe = build_recipe({"dataset": "peer", "workspace": f"{folder}-workspace"} | tree)
     ray_session = start_ray()
