@@ -361,8 +361,9 @@ def write_first_run(path: str, tree: Tree) -> None:
 
 
 def write_earlier_stages(path: str, tree: Tree) -> None:
-    """Write the packs and the run that a mixture excludes, and then add a new photograph."""
+    """Write the packs, the tag and the run that a mixture excludes, and then add a photograph."""
     write_packs("workspace/nextflow/packs/pretrain-256", tree)
+    command("pack", "earlier.yaml", "name=photos-256", "--tag", "v1")
     train(path, "workspace/nextflow/packs/pretrain-256")
     write_files("my/photos", {"rocket.jpg": jpeg("rocket"), "rocket.txt": caption_of("rocket")})
 
