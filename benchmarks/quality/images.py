@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import pandas as pd
 from PIL import Image, ImageOps
 
 import nextscale
@@ -51,10 +52,26 @@ def measure(checkouts: Path, work: Path, split: str) -> list[Result]:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     images = copy_images(checkouts, folder, split)
-    recipe = work / "images.yaml"
-    recipe.unlink(missing_ok=True)
-    dataset = nextscale.init("images", str(folder), output=recipe, captions=False)
+    dataset = create_starter(folder)
     return measure_real(dataset, images) + measure_planted(dataset, images)
+
+
+def create_starter(folder: Path) -> nextscale.Dataset:
+    """Write a new starter for the images of a folder, beside that folder."""
+    recipe = folder.with_suffix(".yaml")
+    recipe.unlink(missing_ok=True)
+    return nextscale.init("images", str(folder), output=recipe, captions=False)
+
+
+def copy_labelled(
+    labels: Path, checkouts: Path, folder: Path, split: str, prefix: str = ""
+) -> None:
+    """Fill a folder with only the files of a split, named by ``prefix`` and their label."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    for number, row in pd.read_csv(labels, dtype=str).query("split == @split").iterrows():
+        data = PublicFile(checkouts, row.repository, row.commit, row.path).read()
+        (folder / f"{prefix}{row.label}-{number}{Path(row.path).suffix}").write_bytes(data)
 
 
 def copy_images(checkouts: Path, folder: Path, split: str) -> list[Labelled]:

@@ -5,14 +5,12 @@ The labels `black`, `white` and `grey` mark photographs that are ruined. Those w
 in the good photographs of images.csv.
 """
 
-import shutil
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 from PIL import Image
 
-import nextscale
 from benchmarks.quality import images
 from benchmarks.quality.checkouts import PublicFile
 from benchmarks.quality.results import Result, count
@@ -32,16 +30,10 @@ DAMAGE = {
 def measure(checkouts: Path, work: Path, split: str) -> list[Result]:
     """Curate the photographs of a split in the folder ``work``, with and without damage."""
     folder = work / "tones"
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    for number, row in pd.read_csv(LABELS, dtype=str).query("split == @split").iterrows():
-        data = PublicFile(checkouts, row.repository, row.commit, row.path).read()
-        (folder / f"real-{row.label}-{number}{Path(row.path).suffix}").write_bytes(data)
+    images.copy_labelled(LABELS, checkouts, folder, split, prefix="real-")
     plant_damage(checkouts, folder, split)
 
-    recipe = work / "tones.yaml"
-    recipe.unlink(missing_ok=True)
-    dataset = nextscale.init("images", str(folder), output=recipe, captions=False)
+    dataset = images.create_starter(folder)
     reasons_by_file = images.curate(dataset)
 
     def list_reasons(prefix: str) -> list[set[str]]:

@@ -4,14 +4,9 @@ A `veiled` photograph has lost its contrast everywhere, while a `misty` one has 
 `faded` scan has pale writing, and any other `scan` is easy to see.
 """
 
-import shutil
 from pathlib import Path
 
-import pandas as pd
-
-import nextscale
 from benchmarks.quality import images
-from benchmarks.quality.checkouts import PublicFile
 from benchmarks.quality.results import Result, count
 
 LABELS = Path(__file__).with_suffix(".csv")
@@ -22,15 +17,9 @@ THRESHOLDS = (110, 140)  # The starter's limit for `tonal_range`, and a stricter
 def measure(checkouts: Path, work: Path, split: str) -> list[Result]:
     """Curate the images of a split in the folder ``work``, and count the rejections by label."""
     folder = work / "veils"
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    for number, row in pd.read_csv(LABELS, dtype=str).query("split == @split").iterrows():
-        data = PublicFile(checkouts, row.repository, row.commit, row.path).read()
-        (folder / f"{row.label}-{number}{Path(row.path).suffix}").write_bytes(data)
+    images.copy_labelled(LABELS, checkouts, folder, split)
 
-    recipe = work / "veils.yaml"
-    recipe.unlink(missing_ok=True)
-    dataset = nextscale.init("images", str(folder), output=recipe, captions=False)
+    dataset = images.create_starter(folder)
     reasons = images.curate(dataset)
     scores = dataset.sql("SELECT key, split_part(key, '-', 1) AS label, tonal_range FROM results")
 
