@@ -149,7 +149,8 @@ def nearest_size(height: int, width: int, sizes: Iterable[Size]) -> Size:
     def distance(size: Size) -> float:
         """Return the larger aspect ratio divided by the smaller one."""
         # A single division of integers rounds equal quotients equally, so ties remain ties.
-        first, second = height * size[1], width * size[0]
+        first = height * size[1]
+        second = width * size[0]
         return first / second if first > second else second / first
 
     return min(sizes, key=distance)

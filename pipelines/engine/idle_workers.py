@@ -32,7 +32,8 @@ def take_idle_workers(num_gpus: float, max_workers: int) -> list[Any]:
     """Return up to ``max_workers`` idle actors with ``num_gpus`` each, and end all others."""
     global _actors
     with _lock:
-        actors, _actors = _actors, []
+        actors = _actors
+        _actors = []
         num_taken = max_workers if num_gpus == _num_gpus else 0
         if _timer is not None:
             _timer.cancel()
@@ -47,7 +48,9 @@ def release_idle_workers() -> None:
 
 def end_workers(actors: list[Any]) -> None:
     """Kill Ray actors. Without any, Ray is not imported."""
-    for actor in actors:
-        import ray
+    if not actors:
+        return
+    import ray
 
+    for actor in actors:
         ray.kill(actor)
