@@ -153,7 +153,10 @@ def _load_transformers(source: str, folder: Path) -> TextTokenizer:
     from transformers import AutoTokenizer
 
     with explain_loading(source, "a text tokenizer"):
-        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        try:
+            tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        except Exception as error:  # The library tokenizers raises this base class.
+            raise ValueError(str(error)) from error
     vocabulary = tokenizer.get_vocab()
     end = vocabulary.get(END_OF_TEXT, tokenizer.eos_token_id)
     if end is None:

@@ -34,7 +34,7 @@ HERE = Path(__file__).parent
 ENVIRONMENTS = Path("workspace/peers").absolute()
 PACKAGES = {
     "data-juicer": [
-        "py-data-juicer==1.6.1",
+        "py-data-juicer==1.6.5",
         "jsonargparse<5",  # data-juicer imports `dict_to_namespace`, which version 5 has removed.
         "imagededup",
         "opencv-python-headless",

@@ -2,12 +2,15 @@
 
     python -m benchmarks.web_scale.measure FOLDER tiny ROWS
     python -m benchmarks.web_scale.measure FOLDER web ROWS PHOTOS
-    python -m benchmarks.web_scale.measure FOLDER networks ROWS PHOTOS
     python -m benchmarks.web_scale.measure FOLDER clips ROWS VIDEO
+    python -m benchmarks.web_scale.measure FOLDER start|networks ROWS PHOTOS
 
 The session has a pretended GPU. An interrupted run resumes, and the costs of all attempts are added
-up. The results are written to FOLDER/costs.json, and the CPU time of all processes is printed. With
-a few rows, this is the cost of a start. `networks` is like `web`, but a CPU runs the real networks.
+up. The results are written to FOLDER/costs.json, and the CPU time of all processes is printed.
+
+The first three kinds stand for a large job, so that all their phases use Ray Data. `start` is a
+small job of web images, whose phases reuse their workers. With `networks`, a CPU also runs the real
+networks.
 """
 
 import json
@@ -32,6 +35,7 @@ import nextscale
 from benchmarks.web_scale import shards, stubs
 from nextscale.infra import cluster
 from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.pipelines.engine import small_phases
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.progress import repeat
 from nextscale.pipelines.engine.table import Table
@@ -226,6 +230,8 @@ def start_session(folder: Path, kind: str) -> AbstractContextManager[None]:
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
     install_stubs = STUBS.get(kind, stubs.for_real_media)
     install_stubs()
+    if kind not in ("start", "networks"):
+        small_phases.MAX_UNITS = 0
     # With a `runtime_env`, each worker would import Ray twice.
     os.environ[WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = f"{stubs.__name__}.{install_stubs.__name__}"
 
