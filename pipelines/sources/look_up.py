@@ -1,7 +1,7 @@
 """Look up samples by id for display, with their captions and credits.
 
-All code that shows samples must use `look_up`. It gives blocklisted and taken-down samples an
-error, so that their media are never read.
+All code that shows samples must use `look_up`. It gives blocklisted, taken-down and unsafe samples
+an error, so that their media are never read.
 """
 
 from collections.abc import Sequence
@@ -15,15 +15,22 @@ from nextscale.infra.tables import forgotten
 # The metadata fields that may name the author and the licence, in order of preference.
 CREDIT_KEYS = ("attribution", "credit", "author", "photographer", "artist")
 LICENCE_KEYS = ("licence", "license")
+VIEWS = "samples captions scores decisions"
+"""The views that `look_up` reads, as a ``query`` for `catalog.connect`."""
+UNSAFE_RULE = "unsafe"  # The starters give this name to the rule of their NSFW classifier.
+UNSAFE_ERROR = {"stage": "hidden", "type": UNSAFE_RULE, "message": "it fails the rule `unsafe`"}
 
 
-def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) -> pa.Table:
+def look_up(
+    con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str], *, shows_unsafe: bool = False
+) -> pa.Table:
     """Return the rows of `samples` with the given ids, prepared for display.
 
     Args:
         con: A connection with the workspace's views.
         dataset: The dataset whose captions take precedence over the source's captions.
         ids: The sample ids.
+        shows_unsafe: Whether samples that `UNSAFE_RULE` rejects get no error, for their review.
 
     Returns:
         The samples, with the caption in ``shown`` and the author and licence in ``credit``. Both
@@ -54,6 +61,14 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
             error = f"if(s.sample_id IN ({rejected}), ${reason}, {error})"
         parameters[FORGOTTEN] = forgotten.ERROR
         parameters[UNCERTAIN_COPY] = forgotten.hold_error("a takedown")
+    if "decisions" in views and not shows_unsafe:
+        # The reason only names the first failed rule. A person may also have kept the sample.
+        unsafe = (
+            "SELECT sample_id FROM decisions WHERE dataset = $dataset AND status = 'rejected' "
+            f"AND list_contains(failed_rules, '{UNSAFE_RULE}')"
+        )
+        error = f"coalesce({error}, if(s.sample_id IN ({unsafe}), $unsafe, NULL))"
+        parameters |= {"dataset": dataset, "unsafe": UNSAFE_ERROR}
 
     def first_of(keys: Sequence[str]) -> str:
         """Return SQL for the first of these metadata fields that exists, cut to 500 characters."""

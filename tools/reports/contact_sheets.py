@@ -1,7 +1,7 @@
 """Previews of samples for pages: a thumbnail or the start of the text, with caption and credit.
 
 Code that shows samples must find them with `look_up`, as `read_samples` does. It gives blocklisted
-samples an error, so that they are never displayed.
+and unsafe samples an error, so that they are never displayed.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,15 +15,17 @@ import pyarrow.compute as pc
 
 from nextscale.infra.draws import Purpose, uniform_sql
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.video.previews import small_video
 from nextscale.infra.video.process import VideoProcess
-from nextscale.operators.image.blocklist import Blocklist
+from nextscale.operators.image.blocklist import STAGE, Blocklist
 from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.contents import identify_contents
 from nextscale.pipelines.sources.image_files import read_image_files
-from nextscale.pipelines.sources.look_up import look_up
+from nextscale.pipelines.sources.look_up import UNSAFE_ERROR, VIEWS, look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 from nextscale.tools.pages.html import jpeg_uri, mp4_uri
@@ -35,6 +37,8 @@ LARGE_S = 20.0  # A clip's own page plays this many seconds.
 GAP = 6  # Pixels between the images of a pair.
 EXCERPT = 300  # Length of a text preview, in characters.
 LOAD_ROWS = 8  # Number of original files in memory at a time.
+# The stages of the errors of samples that no page may show.
+_HIDING_STAGES = (STAGE, forgotten.ERROR["stage"], UNSAFE_ERROR["stage"])
 
 PICK_ORDER = f"{uniform_sql(Purpose.EXAMPLES, 'sample_id')}, sample_id"
 """ORDER BY for a random choice that depends only on the ids."""
@@ -71,6 +75,7 @@ def previews(
     *,
     play: bool = False,
     process: VideoProcess | None = None,
+    shows_unsafe: bool = False,
 ) -> list[Preview]:
     """Read the chosen samples from their sources, and return their previews in the same order.
 
@@ -82,13 +87,15 @@ def previews(
         blocklist: Samples on this list get an error message instead of a thumbnail.
         play: Whether clips also get a short video.
         process: A process for decoding clips. By default, each call starts its own.
+        shows_unsafe: See `look_up`.
     """
     ids = [choice.sample_id for choice in choices]
     by_name = {source.name: source for source in sources}
+    rows = read_samples(con, sources, dataset, ids, blocklist, shows_unsafe=shows_unsafe)
     with nullcontext(process) if process else VideoProcess() as process:
         by_id = {
             row["sample_id"]: _preview(process, by_name[row["source"]], row, play=play)
-            for row in read_samples(con, sources, dataset, ids, blocklist)
+            for row in rows
         }
 
     ordered = []
@@ -106,6 +113,8 @@ def read_samples(
     dataset: str,
     ids: Sequence[str],
     blocklist: Blocklist | None = None,
+    *,
+    shows_unsafe: bool = False,
 ) -> Iterator[dict[str, Any]]:
     """Yield samples as rows with the columns of `look_up` and their media, source by source.
 
@@ -115,8 +124,9 @@ def read_samples(
         dataset: The dataset whose captions are returned.
         ids: The sample ids.
         blocklist: Samples on this list get an error, even if no run has applied the list yet.
+        shows_unsafe: See `look_up`.
     """
-    samples = look_up(con, dataset, ids)
+    samples = look_up(con, dataset, ids, shows_unsafe=shows_unsafe)
     for source in sources:
         rows = samples.filter(pc.equal(samples["source"], source.name))
         has_takedowns = bool(source.workspace) and forgotten.exist(Storage(source.workspace))
@@ -129,6 +139,14 @@ def read_samples(
             if has_takedowns:  # No run has read the samples that a rule rejects without media.
                 batch = identify_contents(Storage(source.workspace), source, batch)
             yield from batch.to_pylist()
+
+
+def find_hidden(recipe: Recipe, ids: Sequence[str]) -> set[str]:
+    """Return the samples among ``ids`` whose images no page may show, even from a stored copy."""
+    with catalog.connect(recipe.storage, query=VIEWS, dataset=recipe.dataset) as con:
+        rows = read_samples(con, recipe.sources, recipe.dataset, ids, recipe.blocklist)
+        failed = (row for row in rows if row["error"])
+        return {row["sample_id"] for row in failed if row["error"]["stage"] in _HIDING_STAGES}
 
 
 def _preview(process: VideoProcess, source: Source, row: dict[str, Any], *, play: bool) -> Preview:

@@ -12,6 +12,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.look_up import VIEWS
 from nextscale.tools.pages import html
 from nextscale.tools.pages.templates import TEMPLATES
 from nextscale.tools.reports.contact_sheets import Choice, previews
@@ -53,7 +54,7 @@ class Samples:
         rows = self.table[:MAX_PREVIEWS].to_pylist()
         choices = [Choice(row["sample_id"], self._format_score(row)) for row in rows]
         with explain_errors():
-            with catalog.connect(recipe.storage, query="samples captions") as con:
+            with catalog.connect(recipe.storage, query=VIEWS, dataset=recipe.dataset) as con:
                 shown = previews(con, recipe.sources, recipe.dataset, choices, recipe.blocklist)
             samples = [
                 (preview, row["status"], _outcome(row))

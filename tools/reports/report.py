@@ -33,6 +33,7 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.look_up import VIEWS
 from nextscale.pipelines.summary import funnel
 from nextscale.pipelines.summary.counts import (
     NOT_PACKED,
@@ -275,9 +276,7 @@ def _mark_overrides(
 
 def _show_any(recipe: Recipe, choices: list[Choice]) -> list[Preview]:
     """Return previews of samples that may be outside the random subset."""
-    with catalog.connect(
-        recipe.storage, query="samples captions scores", dataset=recipe.dataset
-    ) as con:
+    with catalog.connect(recipe.storage, query=VIEWS, dataset=recipe.dataset) as con:
         return previews(con, recipe.sources, recipe.dataset, choices, recipe.blocklist)
 
 

@@ -24,6 +24,7 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.labels import load_labels, save_labels
+from nextscale.pipelines.sources.look_up import UNSAFE_RULE
 from nextscale.pipelines.stages.index_sources.override_file import check_caption
 from nextscale.pipelines.summary.counts import outcome_tables, version_of
 from nextscale.pipelines.summary.subset import Subset, open_subset
@@ -65,6 +66,8 @@ _FONT_SIZE = 38  # The charts of explore.html have this size, because they are s
 _MAX_FACET_VALUES = 20
 _MAX_CHART_ROWS = 200_000
 _MIN_FOR_ESTIMATE = 10  # With fewer matches in the subset, no total is estimated.
+# The grid only shows unsafe images if its condition names their rule or their score.
+_ASKS_FOR_UNSAFE = re.compile(rf"{UNSAFE_RULE}|nsfw", re.IGNORECASE)
 
 
 class Tile(NamedTuple):
@@ -255,7 +258,13 @@ class Explorer:
         shown = chosen + [Choice(id_, "") for id_ in set(original_ids.values()) - set(ids)]
         recipe = self.recipe
         sample_previews = previews(
-            self._con, recipe.sources, recipe.dataset, shown, recipe.blocklist, play=True
+            self._con,
+            recipe.sources,
+            recipe.dataset,
+            shown,
+            recipe.blocklist,
+            play=True,
+            shows_unsafe=bool(_ASKS_FOR_UNSAFE.search(selection.where)),
         )
         by_id = {
             choice.sample_id: preview
@@ -409,7 +418,12 @@ class Explorer:
         recipe = self.recipe
         media = Media(sample_id, key)
         for row in read_samples(
-            self._largest_con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
+            self._largest_con,
+            recipe.sources,
+            recipe.dataset,
+            [sample_id],
+            recipe.blocklist,
+            shows_unsafe=True,
         ):
             if recipe.modality.is_image:
                 return media._replace(images=large_images(row))

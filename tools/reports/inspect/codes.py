@@ -27,7 +27,7 @@ from nextscale.tokenize_offline.codes import decode, reduce_by_area
 from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tools.pages import html
 from nextscale.tools.pages.templates import TEMPLATES
-from nextscale.tools.reports.contact_sheets import image_uri, shrink
+from nextscale.tools.reports.contact_sheets import find_hidden, image_uri, shrink
 from nextscale.tools.reports.inspect.code_summary import summarize
 from nextscale.tools.reports.inspect.coded_images import (
     MAX_DOCUMENTS,
@@ -119,6 +119,12 @@ def inspect_codes(
     images = find_images(
         recipe.storage, tokens, documents, tokenizer.schedules, ids, num_documents, seed
     )
+    images = _without_hidden(recipe, images)
+    if not images:
+        raise ConfigError(
+            "the chosen images are unsafe, on a blocklist, or withheld by a takedown: choose "
+            "others with --id or --seed"
+        )
     network = tokenizer.load(choose_device())
 
     cards: list[Card] = []
@@ -168,11 +174,17 @@ def reconstruct_images(recipe: Recipe, num_images: int) -> list[tuple[str, str, 
     network = tokenizer.load(choose_device())
 
     pairs = []
-    for image in images[:num_images]:
+    for image in _without_hidden(recipe, images)[:num_images]:
         [rgb] = decode(network, image.corrected_codes[None], image.schedule)
         decibels = psnr_db(mse(image.original, rgb))
         pairs.append((_uri(image.original, LARGE), _uri(rgb, LARGE), decibels))
     return pairs
+
+
+def _without_hidden(recipe: Recipe, images: list[CodedImage]) -> list[CodedImage]:
+    """Leave out the images that no page may show. Their codes may be older than this decision."""
+    hidden = find_hidden(recipe, [image.sample_id for image in images])
+    return [image for image in images if image.sample_id not in hidden]
 
 
 def _uri(rgb: Pixels, side: int) -> str:
