@@ -52,8 +52,8 @@ def split_rows(text: str, place: str, delimiter: str = "", header_line: int = 1)
     for row in read_rows(lines, delimiter, header_line=header_line):
         if row.problem:
             # A small table has no settings.
-            problem = row.problem.replace(QUOTES_ADVICE, "remove these quotes, or save it as CSV")
-            raise ConfigError(f"{place}: {problem}")
+            advice = "remove these quotes, or if the file is TSV, save it as CSV"
+            raise ConfigError(f"{place}: {row.problem.replace(QUOTES_ADVICE, advice)}")
         cells = [unescape_cell(cell) for cell in row.cells]
         while cells and not cells[-1].strip():  # Spreadsheets save all columns that were ever used.
             cells.pop()

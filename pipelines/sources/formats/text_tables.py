@@ -13,6 +13,7 @@ from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 from nextscale.infra.global_settings import SharedSettings
+from nextscale.pipelines.sources.formats.file_types import IMAGES, VIDEOS
 from nextscale.pipelines.sources.limits import MAX_ROW_BYTES
 
 DELIMITERS = ",;\t|"
@@ -37,6 +38,9 @@ _QUOTED_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:[^"]|"")*+"(?![^\t\r\n])')
 _PLAIN_TSV_CELL = re.compile(r'(?<![^\t\r\n])"(?:(?:[^"\t]|"")*+|(?:[^"\r\n]|"")*+)"(?![^\t\r\n])')
 _DOUBLED_QUOTE = re.compile(rf'[^{DELIMITERS}\r\n]""|""[^{DELIMITERS}\r\n]')  # No empty cell.
 _SPACED_NAMES = re.compile(rf'"[^"{DELIMITERS}]+"(?: "[^"{DELIMITERS}]+")+\s*')
+_FILE_OR_URL = re.compile(
+    rf"https?://\S+|.+\.(?:{'|'.join(sorted(IMAGES | VIDEOS))})", re.IGNORECASE
+)
 _LONE_BACKSLASH = re.compile(r'(\\["\\])|\\')
 
 
@@ -86,7 +90,7 @@ def read_rows(
     if sample:
         _extend_sample(sample, lines)
         dialect = _choose_dialect(sample, delimiter, width)
-        yield from _parse(chain(sample, lines), delimiter, dialect, last)
+        yield from _parse(chain(sample, lines), delimiter, dialect, last, is_guess=True)
 
 
 def _until_quote(lines: Iterator[str], rest: list[str]) -> Iterator[str]:
@@ -192,10 +196,18 @@ def _choose_dialect(sample: list[str], delimiter: str, width: int) -> _Dialect:
 
 
 def _parse(
-    lines: Iterable[str], delimiter: str, dialect: _Dialect, previous: TextRow
+    lines: Iterable[str],
+    delimiter: str,
+    dialect: _Dialect,
+    previous: TextRow,
+    *,
+    is_guess: bool = False,
 ) -> Iterator[TextRow]:
-    """Yield the rows in the lines that follow the row ``previous``."""
-    parser = _Parser(iter(lines), delimiter, dialect, previous)
+    """Yield the rows in the lines that follow the row ``previous``.
+
+    If the dialect ``is_guess``, a row whose lines may be several rows gets a problem.
+    """
+    parser = _Parser(iter(lines), delimiter, dialect, previous, is_guess=is_guess)
     while True:
         with _long_cells:  # Other code must not run with this global setting.
             rows = parser.read_batch()
@@ -212,9 +224,17 @@ class _Parser:
     """Passes lines to `csv.reader`, so that a row with a wrong quote does not take later ones."""
 
     def __init__(
-        self, lines: Iterator[str], delimiter: str, dialect: _Dialect, previous: TextRow
+        self,
+        lines: Iterator[str],
+        delimiter: str,
+        dialect: _Dialect,
+        previous: TextRow,
+        *,
+        is_guess: bool,
     ) -> None:
         self._lines = lines
+        self._delimiter = delimiter
+        self._is_guess = is_guess
         self._dialect = dialect
         self._reader = csv.reader(self, delimiter=delimiter, **dialect)
         self._last = previous
@@ -248,7 +268,7 @@ class _Parser:
             try:
                 cells = next(self._reader)
                 number = self._last.line + len(self._row_lines)
-                if self._dialect is _AMBIGUOUS and len(self._row_lines) > 1:
+                if len(self._row_lines) > 1 and self._is_guess and self._is_ambiguous(len(cells)):
                     self._last = self._skip_ambiguous_row(number)
                 else:
                     self._last = TextRow(number, self._last.end + self._row_chars, cells)
@@ -260,6 +280,25 @@ class _Parser:
                 self._last = self._skip_long_row()
             rows.append(self._last)
         return rows
+
+    def _is_ambiguous(self, width: int) -> bool:
+        """Return whether the lines of a row with ``width`` cells may be several rows.
+
+        Two stray quotes look like a cell with line breaks. Unlike the lines of a text, the rows
+        between them all name a file or URL in the same column.
+        """
+        if self._dialect is _AMBIGUOUS:
+            return True
+        # Counting from the end too allows for captions with unquoted delimiters.
+        columns = set(range(-width, width))
+        for line in filter(_is_filled, self._row_lines):
+            cells = line.split(self._delimiter)
+            if len(cells) < max(width, 2):
+                return False
+            columns = {i for i in columns if _FILE_OR_URL.fullmatch(cells[i].strip())}
+            if not columns:
+                return False
+        return True
 
     def _skip_ambiguous_row(self, number: int) -> TextRow:
         problem = (

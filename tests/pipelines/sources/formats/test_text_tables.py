@@ -149,6 +149,31 @@ def test_a_later_quote_does_not_close_a_stray_one_in_a_tsv_file():
     assert read(content, "t.tsv", quotes="double") == [table[0], merged]
 
 
+@pytest.mark.parametrize("name", ["my photos/{}.JPG", "{}.mp4", "https://example.com/{}"])
+@pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize("between", ["A dog", "A dog, asleep"])
+def test_two_stray_quotes_do_not_merge_the_rows_of_a_csv_file(name, step, between):
+    captions = ['"Welcome', between, 'Size 5"', "A boat"]
+    rows = [["file", "caption"], *([name.format(n), text] for n, text in enumerate(captions))]
+    table = [row[::step] for row in rows]
+    content = "".join(",".join(row) + "\n" for row in table)
+
+    _, problem, last = read(content)
+    assert problem.startswith("lines 2 to 4 are one row")
+    assert last == table[-1]
+    assert read(content, quotes="double") == list(csv.reader(io.StringIO(content)))
+    if "," not in between:
+        assert read(content, quotes="none") == table
+
+
+@pytest.mark.parametrize(
+    "text", ["A dog\nasleep, at noon", "A dog\nb.jpg", "See\nthis,b.jpg", "Files\nb.jpg,2\nEnd"]
+)
+def test_a_caption_of_several_lines_may_have_commas_and_names_of_files(text):
+    table = [["file", "caption"], ["a.jpg", text], ["c.jpg", text]]
+    assert read(write(table)) == table
+
+
 @pytest.mark.parametrize("cell", ["x" * 900, '"' + "x" * 900 + '"', '"' + "a, b\n" * 200 + '"'])
 def test_an_oversized_row_fails_alone(cell, monkeypatch):
     monkeypatch.setattr(text, "MAX_LINE_CHARS", 100)
