@@ -104,6 +104,12 @@ def find_sized_box(documents: Iterable[Sequence[str]]) -> str | None:
     return str(sized[0]) if are_sized(len(sized), len(boxes)) else None
 
 
+def find_unitless_shape(texts: Iterable[str]) -> str | None:
+    """Return a box or point of some separate texts whose notation defines no unit, if any."""
+    shapes = (shape for text in texts for shape in _find_shapes([text])[0])
+    return next((str(shape) for shape in shapes if shape.scale is None), None)
+
+
 def move_coordinates(
     texts: Sequence[str], images: Sequence[dict[str, Any]], unit: Unit
 ) -> list[str]:

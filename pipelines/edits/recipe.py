@@ -22,7 +22,9 @@ from nextscale.pipelines.edits.layout import has_generated_outputs
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import Downloads, Generate, LevelDocuments, ScoreGroup
-from nextscale.pipelines.recipes.validation import check_pixel_level
+from nextscale.pipelines.recipes.validation import check_pixel_level, check_unknown_unit
+from nextscale.pipelines.sources.first_samples import read_first_texts
+from nextscale.pipelines.sources.listing import Listings
 from nextscale.pipelines.sources.source import Source
 
 
@@ -110,6 +112,13 @@ class PairRecipe(Recipe):
                     f"source `{source.name}` has `generated: true`, but no server: add `generate: "
                     "{operator: {base_url: http://localhost:8001/v1, model: NAME}}`"
                 )
+
+    def check_first_samples(self, listings: Listings) -> None:
+        if self.documents.coordinates != "auto":
+            return
+        for source in self.sources:
+            texts = read_first_texts(source, listings[source.name])
+            check_unknown_unit(self.tokenize, self.level, source.name, texts)
 
     def check_score_columns(self, columns: pa.Schema) -> None:
         instruction = self.documents.instruction

@@ -33,7 +33,9 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.derived import with_threshold
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.sections import LevelDocuments, ScoreGroup
-from nextscale.pipelines.recipes.validation import check_pixel_level
+from nextscale.pipelines.recipes.validation import check_pixel_level, check_unknown_unit
+from nextscale.pipelines.sources.first_samples import read_first_texts
+from nextscale.pipelines.sources.listing import Listings
 
 AUTO = "auto"
 USELESS_CAPTION_RULE = "useless_caption"
@@ -151,6 +153,14 @@ class ImageRecipe(Recipe):
         if self.documents.coordinates == "pixels":
             check_pixel_level(self.tokenize, self.level)
         self._reject_useless_captions()
+
+    def check_first_samples(self, listings: Listings) -> None:
+        if self.documents.coordinates != "auto":
+            return
+        fields = self.documents.operator.text_fields
+        for source in self.sources:
+            texts = read_first_texts(source, listings[source.name], fields)
+            check_unknown_unit(self.tokenize, self.level, source.name, texts)
 
     def _reject_useless_captions(self) -> None:
         """Add `captions.keep_given_if` as the last rule, unless a model can replace captions.

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.image.coordinates import find_unitless_shape
 from nextscale.pipelines.decisions.columns import rule_columns
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.settings import Decide
@@ -68,6 +69,23 @@ def check_pixel_level(tokenize: Tokenize | None, level: int) -> None:
             f"tokenize.operator.level is {tokenize.operator.level}, but coordinates in pixels "
             f"refer to the documents of level {level}: "
             f"set documents.level={tokenize.operator.level}"
+        )
+
+
+def check_unknown_unit(
+    tokenize: Tokenize | None, level: int, source: str, texts: Iterable[str]
+) -> None:
+    """Raise ConfigError if the tokens are smaller than the documents, and a text may have pixels.
+
+    Most captions have no coordinates, so `check_pixel_level` would refuse too many recipes.
+    """
+    if tokenize is None or tokenize.operator.level >= level:
+        return
+    if shape := find_unitless_shape(texts):
+        raise ConfigError(
+            f"source `{source}`: if coordinates such as {shape} are pixels, they do not fit the "
+            f"tokens of level {tokenize.operator.level}: set documents.level="
+            f"{tokenize.operator.level}, or else documents.coordinates to `thousandths` or `ignore`"
         )
 
 

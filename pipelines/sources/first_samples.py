@@ -2,7 +2,7 @@
 
 import itertools
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -12,7 +12,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.blurred_boxes import FACES, require_corners
-from nextscale.operators.metadata_fields import OMITTED, SIDECAR_ERROR, parse_metadata
+from nextscale.operators.metadata_fields import OMITTED, SIDECAR_ERROR, parse_metadata, text_at
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.annotations import first_notes
 from nextscale.pipelines.sources.archives import split_archives
@@ -57,6 +57,17 @@ def samples_to_check(source: Source, entries: list[SourceEntry]) -> Iterator[dic
     entries, _ = split_archives(source, entries)
     samples = index_files(source, files_table(entries[:CHECKED_SAMPLES]))
     return itertools.islice(samples, CHECKED_SAMPLES)
+
+
+def read_first_texts(
+    source: Source, entries: list[SourceEntry], fields: Sequence[str] = ()
+) -> Iterator[str]:
+    """Yield the captions of the first samples, and their ``fields``, such as "metadata.title"."""
+    paths = [name.split(".")[1:] for name in fields if name.startswith("metadata.")]
+    for sample in samples_to_check(source, entries):
+        yield sample.get("caption") or ""
+        metadata = parse_metadata(sample.get("metadata"))
+        yield from (text_at(metadata, path) for path in paths)
 
 
 def check_samples(
