@@ -21,7 +21,7 @@ from benchmarks.large_workspace import build
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions import decide, part_scans
+from nextscale.pipelines.decisions import part_scans
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.settings import Decide
@@ -50,7 +50,7 @@ def measure(name: str) -> Iterator[None]:
             yield result
 
     with ExitStack() as block:
-        for module in (decide, counts, subset):
+        for module in (part_scans, counts, subset):
             block.enter_context(patch.object(module, "parallel_map", parallel_map))
         block.enter_context(patch.object(part_scans, "MIN_PARTS_FOR_TASKS", 0))
         started_s = time.process_time()

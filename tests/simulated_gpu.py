@@ -19,6 +19,7 @@ from torch.nn.attention.flex_attention import BlockMask
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from nextscale.infra.networks import cuda_graphs
 from nextscale.packing import attention
 
 CUDA = torch.device("cuda", 0)
@@ -82,6 +83,7 @@ class Rules(TorchFunctionMode):
             return PROPERTIES[function.__self__.__name__]
         if name in ("cuda", "cpu"):
             return self.move(args[0], name == "cuda")
+        kwargs.pop("pin_memory", None)
         if name == "pin_memory":
             return args[0]
         if name in ("to", "type_as"):
@@ -154,4 +156,5 @@ def simulate_gpu(memory_bytes: int = 80 << 30) -> Iterator[Transfers]:
         untransposed = partial(BlockMask.from_kv_blocks, compute_q_blocks=False)
         patch.setattr(BlockMask, "from_kv_blocks", untransposed)
         patch.setattr(attention, "_flex_attention", lambda: dense_attention)
+        patch.setattr(cuda_graphs, "can_record", lambda _: False)
         yield rules.transfers

@@ -132,9 +132,6 @@ CASES = {
         "gpu --tiny",
         r"codes at level 64, images/s \| # \| #(?s:.*)clips: training steps \| 3 (?s:.*)took # s",
     ),
-    "gpu-variants": Case(
-        "gpu variants --tiny", r"with the variants(?s:.*)training 1 layers of 7B, tokens/s \| #"
-    ),
     "gpu_stages-decode": Case("gpu_stages decode 2", r"fused +busy #%(?s:.*)stages +busy #%"),
     "gpu_stages-model": Case("gpu_stages model 2", r"stages +busy #%"),
     "gpu_stages-index": Case("gpu_stages index 2", r"one worker # s, all # s: # times as fast"),
@@ -173,6 +170,11 @@ CASES = {
         "night work 40 2", r"the first run +# CPU s(\na night with 12 new images +# CPU s){2}"
     ),
     "packing_strategies": Case("packing_strategies 30000", r"\n1,024 +1\.000 \(#\) +# \(#\)"),
+    "precision-codes": Case(
+        "precision codes <jpegs> --count 2 --level 64",
+        r"2 images: # dB in fp32, # in bf16",
+        needs=("sd_vae",),
+    ),
     "packs_growth": Case(
         "packs_growth 300 --shards --hold-out 0.1", r"1% more: validation( +#){5}\n# packs"
     ),

@@ -39,6 +39,7 @@ from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.latent.bf16_encoder import Bf16Encoder
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.export import export, load_model
@@ -51,7 +52,7 @@ from tests.lab.sampling.tiny_decoders import PROMPTS, make_model
 from tests.null_gpu.launch import CURRENT_CARD
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
-from tests.tokenize_offline.tiny_latent import TinyLatent
+from tests.tokenize_offline.tiny_latent import TinyLatent, create_autoencoder
 from tests.trainer.conftest import log_of, run_config  # noqa: F401
 
 IS_REAL = torch.cuda.is_available()
@@ -261,6 +262,24 @@ def test_the_codes_of_an_image_do_not_depend_on_the_other_images_of_its_call(bat
             assert others == [together[number] for number in order]
 
     on_both(compare)
+
+
+def test_the_default_encoder_gives_each_image_its_own_latents_in_any_batch():
+    autoencoder = create_autoencoder()
+    generator = torch.Generator().manual_seed(0)
+    # There are more images than streams, and two shapes share the memory of their graphs.
+    wide, tall = (torch.rand(11, 3, *size, generator=generator) for size in ((16, 24), (32, 16)))
+
+    def encode(device):
+        encoder = Bf16Encoder(copy.deepcopy(autoencoder).to(device))
+        batches = [encoder(pixels.to(device)) for pixels in (wide, tall, wide.flip(0), tall[9:])]
+        return [latents.cpu() for latents in batches]
+
+    for wide_latents, tall_latents, flipped, last in on_both(encode):
+        assert torch.equal(wide_latents, flipped.flip(0))
+        assert torch.equal(tall_latents[9:], last)
+        exact = autoencoder.encode(wide).latent_dist.mode()
+        assert (wide_latents - exact).norm() < 0.03 * exact.norm()
 
 
 def test_the_optical_flow_of_a_pair_does_not_depend_on_its_batch(batch):

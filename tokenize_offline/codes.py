@@ -1,7 +1,7 @@
 """Encode images to codes and decode codes to images.
 
-The encoder runs on batches of a fixed size, padded with zeros. The features and the codes of an
-image then do not depend on the other images of its batch. The batch size may depend on the device
+The encoder runs on single images, or on batches of a fixed size that are padded with zeros. The
+codes of an image then do not depend on the other images. The batch size may depend on the device
 and the settings, but never on the images. Another device, batch size or precision may change the
 last digits of the features, and with them some codes.
 """
@@ -16,12 +16,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
-from nextscale.infra.networks.codebook import exact_float32
+from nextscale.infra.networks.codebook import Codebook, exact_float32
 from nextscale.infra.networks.devices import choose_dtype
-from nextscale.infra.networks.memory import max_batch_rows, to_device
+from nextscale.infra.networks.memory import max_batch_rows, stack_on_device, to_device
 from nextscale.infra.sequence.schedules import Schedule, Schedules
 from nextscale.infra.sequence.segments import Codes
 from nextscale.infra.tables.accounting import record_padding
@@ -38,6 +37,7 @@ _MAX_DECODED_CELLS = 2048  # A GPU decodes this many grid cells at once: 8 image
 _QUANTIZED_IMAGES_ON_CPU = 16
 # Larger pieces need fewer operations, and more padding. Either costs little next to the encoder.
 _QUANTIZED_BATCHES_ON_GPU = 3
+_INVARIANT_BATCHES = 16  # A network that needs no padding gets this many batches at once.
 
 
 def extract(
@@ -81,22 +81,23 @@ def encode_features(
 ) -> Tensor:
     """Return the encoder's output [B, D, h, w]. This is the first step of `extract`."""
     num_images = len(images)
-    batch_rows = min(batch_rows, max_batch_rows())
     grids = schedule.grids
     device = network.codebook.device
 
-    # The batch size affects rounding, and thus the codes. Blank images keep this size constant.
-    num_blank_images = ceil_div(num_images, batch_rows) * batch_rows - num_images
-    pixels = list(images) + [np.zeros_like(images[0])] * num_blank_images
     with _use_precision(precision, device):
-        batches = (to_unit(pixels[rows], device) for rows in _batch_slices(len(pixels), batch_rows))
+        is_invariant = getattr(network, "is_batch_invariant", False)
+        num_rows = min(batch_rows * (_INVARIANT_BATCHES if is_invariant else 1), max_batch_rows())
+        # The batch size affects rounding, and thus the codes. Blank images keep it constant.
+        multiple = 1 if is_invariant else num_rows
+        pixels = list(images) + [np.zeros_like(images[0])] * (-num_images % multiple)
+        batches = (to_unit(pixels[rows], device) for rows in _batch_slices(len(pixels), num_rows))
         features = torch.cat([network.encode(batch) for batch in batches])[:num_images]
     if features.shape[2:] != grids[-1]:
         raise ValueError(
             f"an image of {images[0].shape[0]} x {images[0].shape[1]} pixels has features "
             f"{list(features.shape[1:])}, which do not fit the schedule {schedule}"
         )
-    record_padding(num_images, batch_rows)  # Add the blank images to the run's usage counters.
+    record_padding(num_images, multiple)  # Add the blank images to the run's usage counters.
     return features
 
 
@@ -115,7 +116,7 @@ def quantize(
 
     This is the second step of `extract`. ``batch_rows`` is the batch size of the encoder.
     """
-    pieces_by_batch = [_to_fixed_size(batch, batch_rows) for batch in batches]
+    pieces_by_batch = [_to_pieces(batch, network.codebook, batch_rows) for batch in batches]
     pieces_by_depth: dict[int, list[Batch]] = defaultdict(list)
     for piece in chain.from_iterable(pieces_by_batch):
         pieces_by_depth[piece.schedule.num_scales].append(piece)
@@ -132,12 +133,15 @@ def quantize(
     return results
 
 
-def _to_fixed_size(batch: Batch, batch_rows: int) -> list[Batch]:
+def _to_pieces(batch: Batch, codebook: Codebook, batch_rows: int) -> list[Batch]:
     """Divide a batch into pieces for the quantizer. On a GPU, the last piece is padded.
 
-    A GPU resizes a piece with one matrix product, whose rounding depends on its shape.
+    A GPU resizes a piece with one matrix product, whose rounding depends on its shape. A codebook
+    that avoids this needs no pieces there.
     """
     features, schedule, draws = batch
+    if not features.is_cpu and codebook.is_batch_invariant:
+        return [batch]
     num_rows = _QUANTIZED_IMAGES_ON_CPU
     if not features.is_cpu:
         num_rows = _QUANTIZED_BATCHES_ON_GPU * min(batch_rows, max_batch_rows())
@@ -259,7 +263,7 @@ def per_scale(mask: NDArray[np.bool_], schedule: Schedule) -> NDArray[np.int32]:
 
 def to_unit(images: Sequence[Pixels], device: str | torch.device = "cpu") -> Tensor:
     """Convert images [H, W, 3] of one size to a tensor [B, 3, H, W] in [-1, 1]."""
-    stacked = to_device(torch.from_numpy(np.stack(images)), device).permute(0, 3, 1, 2)
+    stacked = stack_on_device(images, len(images), device).permute(0, 3, 1, 2)
     return stacked.float() / 127.5 - 1  # The memory stays channels-last, which convolutions prefer.
 
 

@@ -26,7 +26,8 @@ class Network(Protocol):
     """A tokenizer with its weights on a device. It receives float32 or int64 tensors.
 
     On a GPU, `encode` and `decode` run under `torch.autocast` with bfloat16. If the network has
-    a true attribute ``is_thread_safe``, several threads may encode images at once on a CPU.
+    a true attribute ``is_thread_safe``, several threads may encode images at once on a CPU. With a
+    true attribute ``is_batch_invariant``, it gets larger batches of any size, without padding.
     """
 
     @property

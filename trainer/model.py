@@ -39,32 +39,40 @@ Weights = Mapping[str, Callable[[], Tensor]]
 _checkpoint = partial(checkpoint, use_reentrant=False, preserve_rng_state=False)
 
 
+class HeadProjection(nn.Linear):
+    """Projects [T, hidden] to [heads, T, head_dim]."""
+
+    def __init__(self, config: ModelConfig, num_heads: int) -> None:
+        super().__init__(config.hidden_size, num_heads * config.head_dim, config.attention_bias)
+        self.head_dim = config.head_dim
+
+    def forward(self, x: Tensor) -> Tensor:
+        heads = F.linear(x, self.weight).view(len(x), -1, self.head_dim)
+        # In ZeRO's flat buffer, the bias is not aligned. As a part of the product, it would select
+        # a kernel that is seven times slower.
+        if self.bias is not None:
+            heads = heads + self.bias.view(-1, self.head_dim)
+        return heads.transpose(0, 1)
+
+
 class Attention(nn.Module):
     """The projections before and after grouped-query attention, which an `Attend` computes."""
 
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
-        self.head_dim = config.head_dim
-        query_width = config.num_heads * config.head_dim
-        key_width = config.num_kv_heads * config.head_dim
-        self.q_proj = nn.Linear(config.hidden_size, query_width, bias=config.attention_bias)
-        self.k_proj = nn.Linear(config.hidden_size, key_width, bias=config.attention_bias)
-        self.v_proj = nn.Linear(config.hidden_size, key_width, bias=config.attention_bias)
-        self.o_proj = nn.Linear(query_width, config.hidden_size, bias=False)
+        self.q_proj = HeadProjection(config, config.num_heads)
+        self.k_proj = HeadProjection(config, config.num_kv_heads)
+        self.v_proj = HeadProjection(config, config.num_kv_heads)
+        self.o_proj = nn.Linear(config.num_heads * config.head_dim, config.hidden_size, bias=False)
         norm = nn.RMSNorm if config.qk_norm else nn.Identity
         self.q_norm = norm(config.head_dim, config.rms_norm_eps)
         self.k_norm = norm(config.head_dim, config.rms_norm_eps)
 
     def heads(self, x: Tensor, rotation: Rotation) -> tuple[Tensor, Tensor, Tensor]:
         """Project [T, hidden] to queries, keys and values [heads, T, head_dim], and apply RoPE."""
-
-        def split(projected: Tensor) -> Tensor:
-            """Reshape [T, heads x head_dim] to [heads, T, head_dim]."""
-            return projected.view(len(x), -1, self.head_dim).transpose(0, 1)
-
-        query = rotate(self.q_norm(split(self.q_proj(x))), rotation)
-        key = rotate(self.k_norm(split(self.k_proj(x))), rotation)
-        return query, key, split(self.v_proj(x))
+        query = rotate(self.q_norm(self.q_proj(x)), rotation)
+        key = rotate(self.k_norm(self.k_proj(x)), rotation)
+        return query, key, self.v_proj(x)
 
     def join(self, attended: Tensor) -> Tensor:
         """Concatenate the heads [heads, T, head_dim], and project them to [T, hidden]."""

@@ -33,6 +33,9 @@ class PixelAutoencoder:
 
     has_time_axis = False
 
+    def uses_bf16_encoder(self, device: torch.device) -> bool:
+        return False
+
     def encode(self, pixels: Tensor) -> Tensor:
         return F.avg_pool2d(pixels, FACTOR)
 

@@ -13,13 +13,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.gpu.parts import DEFAULT_PARTS, PARTS, run_part
+from benchmarks.gpu.parts import PARTS, run_part
 from benchmarks.local_traffic import keep_traffic_local
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("parts", nargs="*", choices=list(PARTS), help="Default: all but variants.")
+    parser.add_argument("parts", nargs="*", choices=list(PARTS), help="Default: all.")
     parser.add_argument("--tiny", action="store_true", help="Use sizes that suit a CPU.")
     parser.add_argument(
         "--set", action="append", default=[], metavar="KEY=VALUE", help="Change the jobs' recipes."
@@ -38,7 +38,7 @@ def main() -> None:
         setup_arguments = Path(folder), arguments.tiny, tuple(arguments.set)
         if not run_part("setup:prepare", *setup_arguments):
             sys.exit(1)
-        for part in arguments.parts or DEFAULT_PARTS:
+        for part in arguments.parts or PARTS:
             if not run_part(PARTS[part], *setup_arguments):
                 failed_parts.append(part)
 

@@ -6,6 +6,7 @@ random, and so are the rules against duplicates, because the media repeat.
 
 import io
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -45,7 +46,7 @@ class Sample(NamedTuple):
 def measure_images(setup: Setup) -> None:
     """Score web images, and take a part of them to packs of level 256."""
     folder = setup.folder / "images"
-    num_images = setup.choose(30_000, tiny=8)
+    num_images = setup.choose(16_000, tiny=8)
     write_tars(folder / "data", num_images, short_sides=(384, 512))
     recipe = _read_recipe(setup, "images", folder)
     recipe["documents"]["level"] = setup.choose(256, tiny=64)
@@ -59,9 +60,6 @@ def measure_images(setup: Setup) -> None:
         _embed_plainly(sorted((folder / "data").iterdir())),
     )
     _train(folder)
-    if DEVICE.type == "cuda":
-        shared_gpu = ("tokenize.pool.num_gpus=0.5", "tokenize.operator.seed=1")  # It encodes again.
-        _pack(recipe, folder, "images, two workers per GPU", (*setup.overrides, *shared_gpu))
 
 
 def measure_large_images(setup: Setup) -> None:
@@ -107,6 +105,8 @@ def _pack(
     with _serve_captions() as url, _watch_gpu() as samples:
         captions["operator"] |= {"base_url": url, "min_match": 0}
         captions.pop("rules", None)
+        # One worker would take all requests of so small a job, and be slower than this server.
+        captions["pool"] = {"workers": max(1, os.cpu_count() // 2)}
         (folder / "recipe.yaml").write_text(yaml.safe_dump(recipe), encoding="utf-8")
         started_s = time.time()
         _run_command(folder, "pack", *overrides, "--yes")

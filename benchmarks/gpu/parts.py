@@ -10,9 +10,7 @@ PARTS = {
     "images": "jobs:measure_images",
     "large_images": "jobs:measure_large_images",
     "clips": "jobs:measure_clips",
-    "variants": "variants.measure:measure_variants",
 }
-DEFAULT_PARTS = [name for name in PARTS if name != "variants"]  # They end in ten minutes.
 
 
 def run_part(function: str, *setup_arguments: object) -> bool:

@@ -45,6 +45,11 @@ class Codebook:
     def device(self) -> torch.device:
         return self.vectors.device
 
+    @property
+    def is_batch_invariant(self) -> bool:
+        """Whether a GPU resizes an image with the same result in batches of any size."""
+        return False
+
     def to(self, device: str | torch.device) -> Self:
         """Return a codebook with all tensors on ``device``."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}

@@ -7,7 +7,7 @@ least squares instead of area means, which leaves about half of the error to the
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cache, cached_property
 
 import numpy as np
 import torch
@@ -15,6 +15,7 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nextscale.infra.networks import cuda_graphs
 from nextscale.infra.networks.calibration import Calibration
 from nextscale.infra.networks.codebook import (
     Codebook,
@@ -27,6 +28,7 @@ from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 
 # Bits flip at most half as often as in Infinity. docs/paper.md measures the gain of this default.
 _MAX_FLIP_FACTOR = 0.5
+_INPUT_STREAMS = 4  # A GPU computes the `model_inputs` of this many images at once.
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -56,12 +58,24 @@ class LatentCodebook(Codebook):
             table[num_scales, :num_scales] = vectors
         return torch.from_numpy(table).to(self.device)
 
+    @property
+    def is_batch_invariant(self) -> bool:
+        return True  # See `_product_dtype`.
+
+    @cached_property
+    def _exact_table(self) -> Tensor:
+        return self.table.to(_product_dtype(self.device))
+
+    @cached_property
+    def _input_graphs(self) -> cuda_graphs.CudaGraphs:
+        return cuda_graphs.CudaGraphs()
+
     def embed(self, codes: Tensor, scale: int) -> Tensor:
         raise TypeError("these vectors also depend on the level: use `upsample` or `model_inputs`")
 
     def upsample(self, codes: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
         """Embed one scale's codes [B, h*w], and upsample them to the last grid: [B, D, H, W]."""
-        vectors = self.table[len(grids), scale]
+        vectors = self._exact_table[len(grids), scale]
         rows = map_images(lambda x: embed_codes(x, vectors, bitwise=True), codes)
         return enlarge_cells(rows, grids[scale], grids[-1], self.calibration.patch_size)
 
@@ -99,6 +113,16 @@ class LatentCodebook(Codebook):
                 earlier scales, which is exactly what the quantizer subtracted before it chose this
                 scale's codes. In a condition image, the sum also includes the scale itself.
         """
+        if not cuda_graphs.can_record(codes):
+            return self._sum_scales(codes, grids, is_target)
+        # Each schedule needs hundreds of tiny kernels, during whose launches a trainer would idle.
+        images = torch.split(codes, 1)
+        inputs = self._input_graphs.map(
+            self._sum_scales, images, tuple(grids), is_target, num_streams=_INPUT_STREAMS
+        )
+        return torch.cat(inputs)
+
+    def _sum_scales(self, codes: Tensor, grids: Sequence[Grid], is_target: bool) -> Tensor:
         num_images = len(codes)
         dim = self.vectors.shape[1]
         # `torch.cat` needs a tensor even if there are no inputs.
@@ -165,15 +189,25 @@ def reduce_cells(features: Tensor, grid: Grid, patch_size: int) -> Tensor:
 
 def _resize(features: Tensor, vertical: Tensor, horizontal: Tensor, patch_size: int) -> Tensor:
     """Unpack cells to latents, resize them with one matrix per axis, and pack them again."""
-    latents = F.pixel_shuffle(features, patch_size)
+    latents = F.pixel_shuffle(features, patch_size).to(vertical.dtype)
     resized = map_images(lambda x: F.linear(vertical @ x, horizontal), latents)
-    return F.pixel_unshuffle(resized, patch_size)
+    return F.pixel_unshuffle(resized, patch_size).float()
 
 
-@lru_cache(maxsize=4096)
+def _product_dtype(device: torch.device) -> torch.dtype:
+    """Return the dtype of the matrix products, whose results are then rounded to fp32.
+
+    A CPU multiplies each image alone. A GPU multiplies whole batches, in an order that depends on
+    their size. In fp64, this order only affects digits that the rounding removes.
+    """
+    return torch.float64 if device.type == "cuda" else torch.float32
+
+
+@cache  # CUDA graphs keep the addresses of these matrices.
 def _resize_matrices(small: int, large: int, device: torch.device) -> tuple[Tensor, Tensor]:
     """Return the matrix [large, small] of bicubic upsampling, and its pseudo-inverse."""
     # Interpolation is linear, so applying it to the identity gives its matrix.
     identity = torch.eye(small, dtype=torch.float64, device="cpu")[None, None]
     matrix = F.interpolate(identity, (large, small), mode="bicubic", align_corners=False)[0, 0]
-    return matrix.float().to(device), torch.linalg.pinv(matrix).float().to(device)
+    dtype = _product_dtype(device)
+    return matrix.to(device, dtype), torch.linalg.pinv(matrix).to(device, dtype)

@@ -9,13 +9,14 @@ import os
 import re
 import resource
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import torch
+    from numpy.typing import NDArray
 
 
 MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # It contains the limit of a container.
@@ -182,3 +183,22 @@ def to_device(batch: "torch.Tensor", device: "str | torch.device") -> "torch.Ten
     if not str(device).startswith("cuda"):
         return batch.to(device)
     return batch.pin_memory().to(device, non_blocking=True)
+
+
+def stack_on_device(
+    arrays: "Sequence[NDArray[Any]]", num_rows: int, device: "str | torch.device"
+) -> "torch.Tensor":
+    """Stack arrays of one shape on a device, followed by zeros up to ``num_rows`` rows.
+
+    They are written straight into pinned memory, because a second copy would delay a GPU.
+    """
+    import numpy as np
+    import torch
+
+    dtype = torch.from_numpy(np.empty(0, arrays[0].dtype)).dtype
+    is_gpu = str(device).startswith("cuda")
+    batch = torch.empty((num_rows, *arrays[0].shape), dtype=dtype, device="cpu", pin_memory=is_gpu)
+    rows = batch.numpy()
+    np.stack(arrays, out=rows[: len(arrays)])
+    rows[len(arrays) :] = 0
+    return batch.to(device, non_blocking=is_gpu)

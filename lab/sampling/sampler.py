@@ -17,6 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
@@ -38,6 +39,8 @@ PerScale = float | tuple[float, ...]
 
 # Codes are drawn from about this many values at a time, such as 4,096 cells x 16,384 logits.
 MAX_VALUES = 1 << 26
+# cuDNN's attention is missing, because it compiles a kernel for each new length of the cache.
+_ATTENTION_KERNELS = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -362,9 +365,11 @@ class _Cache:
         if (key_end == key_end[:, :1]).all():  # All cells of a scale can use one row of the mask.
             key_end = key_end[:, :1]
 
+        self.has_padding = bool(padding.any())
         self.padding = to_device(torch.from_numpy(padding), self.device)
         rows = to_device(torch.from_numpy(index), self.device)
-        ends = to_device(torch.from_numpy(key_end), self.device)
+        sees_all = (key_end == end_column).all()
+        ends = None if sees_all else to_device(torch.from_numpy(key_end), self.device)
         pack = sequence_tensors(documents, scale_alpha=0.0)
         pack = pack.to(self.device)
         x = self.model.embed(pack)[rows]
@@ -381,24 +386,27 @@ class _Cache:
         Each document must end with text or ``<eoi>``, so that the new id has the next position.
         """
         embedded = self.model.embed_tokens(self.model.row_of_id[list(ids)])
-        # In each of the B documents, the new id attends to all cached columns and to itself.
-        key_end = torch.full_like(self.padding, self.length + 1)
-        return self._run(embedded[:, None], self.last_position + 1, key_end)[:, 0]
+        return self._run(embedded[:, None], self.last_position + 1, key_end=None)[:, 0]
 
-    def _run(self, x: Tensor, positions: Tensor, key_end: Tensor) -> Tensor:
+    def _run(self, x: Tensor, positions: Tensor, key_end: Tensor | None) -> Tensor:
         """Run the model on n new positions, cache their keys and values, and return their states.
 
         Args:
             x: [B, n, hidden], the input embeddings.
             positions: [B, n, 3], the rotary coordinates.
             key_end: [B, n or 1], the first cache column that each position does not attend to.
+                With None, all positions attend to the whole cache and to each other.
         """
         assert self.memory is not None
         batch_size, num_new, _ = x.shape
         self.length += num_new
         self.last_position = positions[:, -1:]
-        columns = torch.arange(self.length, device=self.device)
-        visible = (columns >= self.padding[..., None]) & (columns < key_end[..., None])
+        visible = None  # FlashAttention accepts no mask.
+        if self.has_padding or key_end is not None:
+            columns = torch.arange(self.length, device=self.device)
+            visible = columns >= self.padding[..., None]
+            if key_end is not None:
+                visible = visible & (columns < key_end[..., None])
 
         def to_batch(heads: Tensor) -> Tensor:
             """Reshape [heads, B x n, head_dim] to [B, heads, n, head_dim]."""
@@ -409,10 +417,28 @@ class _Cache:
             keys, values = memory[..., : self.length, :]
             keys[:, :, -num_new:] = to_batch(key)
             values[:, :, -num_new:] = to_batch(value)
-            attended = F.scaled_dot_product_attention(
-                to_batch(query), keys, values, attn_mask=visible[:, None], enable_gqa=True
-            )
+            attended = _attend_to_cache(to_batch(query), keys, values, visible)
             return attended.transpose(0, 1).flatten(1, 2)
 
         attends: list[Attend] = [partial(attend, memory) for memory in self.memory]
-        return self.model.run(x.flatten(0, 1), positions.flatten(0, 1), attends).view(x.shape)
+        with sdpa_kernel(_ATTENTION_KERNELS):
+            return self.model.run(x.flatten(0, 1), positions.flatten(0, 1), attends).view(x.shape)
+
+
+def _attend_to_cache(query: Tensor, keys: Tensor, values: Tensor, visible: Tensor | None) -> Tensor:
+    """Compute grouped-query attention, and return [B, heads, n, head_dim].
+
+    Args:
+        query: [B, heads, n, head_dim].
+        keys: [B, kv heads, length, head_dim].
+        values: [B, kv heads, length, head_dim].
+        visible: [B, n or 1, length], which columns each position attends to. None is all.
+    """
+    mask = None if visible is None else visible[:, None]
+    if visible is None or visible.shape[1] > 1:
+        return F.scaled_dot_product_attention(query, keys, values, mask, enable_gqa=True)
+
+    # With a mask, the fused kernels of most GPUs need as many heads of queries as of keys.
+    batch_size, num_kv_heads, _, head_dim = keys.shape
+    grouped = query.reshape(batch_size, num_kv_heads, -1, head_dim)
+    return F.scaled_dot_product_attention(grouped, keys, values, mask).reshape(query.shape)

@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.networks.batch_threads import map_batches
 from nextscale.infra.networks.devices import choose_device
-from nextscale.infra.networks.memory import max_batch_rows, to_device
+from nextscale.infra.networks.memory import max_batch_rows, stack_on_device
 from nextscale.infra.tables.accounting import record_padding
 
 if TYPE_CHECKING:  # PyTorch takes seconds to import, and recipes import all operators.
@@ -81,10 +81,7 @@ def run_fixed(
     @torch.inference_mode()
     def run_batch(start: int) -> "Tensor":
         chunk = valid_rows[start : start + batch_rows]
-        batch = np.empty((batch_rows, *chunk[0].shape), chunk[0].dtype)
-        np.stack(chunk, out=batch[: len(chunk)])
-        batch[len(chunk) :] = 0
-        padded_output = network(to_device(torch.from_numpy(batch), device))
+        padded_output = network(stack_on_device(chunk, batch_rows, device))
         return padded_output[: len(chunk)]
 
     starts = range(0, len(valid_rows), batch_rows)

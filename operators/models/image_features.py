@@ -44,7 +44,7 @@ Features = NDArray[np.float32]
 TokenIds = NDArray[np.int64]
 # CLIP's factor from cosines to logits (A. Radford et al., arXiv:2103.00020). SigLIP's is similar.
 LOGIT_SCALE = 100.0
-_DEFAULT_ROWS = (2, 32)  # Default batch sizes on a CPU and on a GPU.
+_DEFAULT_ROWS = (2, 64)  # Default batch sizes on a CPU and on a GPU.
 _LIBRARIES = ("torch", "transformers", "open_clip_torch")  # These load the encoders.
 _SHORT_TEXT_CHARACTERS = 400  # Longer texts rarely fit into a context of 64 or 77 tokens.
 _TEXT_BOUNDARIES = (r"[.!?]\s|[。！？\n]", r"\s", ".")  # Sentences, words and characters.
@@ -71,7 +71,7 @@ class ImageFeatures(Operator):
     pretrained: PathOrName = ""
     revision: str | None = None  # Hub revision of the model, as in `model: HUB_ID@REVISION`.
     # Images per forward pass, ideally a divisor of the pool's `batch_rows`. Default: 2 on a CPU and
-    # 32 on a GPU.
+    # 64 on a GPU.
     batch_rows: int | None = None
     # Device of the model: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"

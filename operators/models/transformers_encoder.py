@@ -20,6 +20,7 @@ from torch.nn.functional import interpolate, normalize
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.networks.cuda_graphs import CudaGraphs
 from nextscale.infra.networks.hub import quiet_transformers
 from nextscale.operators.models.fixed_batches import Network
 
@@ -148,6 +149,9 @@ def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network
 
     def encode_pixels(pixels: Tensor) -> Tensor:
         normalized = ((pixels.float() - mean) / std).to(dtype)
+        if pixels.is_cuda:
+            # Otherwise, the patches stay transposed in all layers, which takes half as long again.
+            normalized = normalized.contiguous(memory_format=torch.channels_last)
         return _normalized_features(model(normalized))
 
     def encode_patches(values: Tensor) -> Tensor:
@@ -159,7 +163,8 @@ def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network
 
     if model_type(folder) == "siglip2":
         return encode_patches
-    return encode_pixels
+    graphs = CudaGraphs()
+    return lambda pixels: graphs.map(encode_pixels, [pixels])[0]
 
 
 def load_text_input(folder: Path) -> Callable[[Sequence[str]], ArrayLike]:

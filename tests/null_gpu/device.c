@@ -163,6 +163,39 @@ int cudaGetDriverEntryPointByVersion(char *name, void **function, int version, l
 // NVRTC would otherwise call the driver's private functions.
 int cuGetExportTable(void) { return cudaErrorNotSupported; }
 
+// Graphs. One stream at a time records, and waiting for it is an error, as on a real GPU.
+
+static void *capturing_stream;
+static unsigned long long capture_id;
+
+static int capture_status(void *stream) {
+  int is_capturing = stream && stream == capturing_stream;
+  return is_capturing ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
+}
+
+int cudaStreamBeginCapture(void *stream) {
+  capturing_stream = stream;
+  capture_id += 1;
+  return cudaSuccess;
+}
+
+int cudaStreamGetCaptureInfo(void *stream, int *status, unsigned long long *id, long *graph) {
+  *status = capture_status(stream);
+  if (id) *id = capture_id;
+  if (graph) *graph = capture_id;
+  return cudaSuccess;
+}
+
+int cudaStreamEndCapture(void *stream, long *graph) {
+  capturing_stream = NULL;
+  *graph = capture_id;
+  return cudaSuccess;
+}
+
+int cudaStreamSynchronize(void *stream) {
+  return capture_status(stream) ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
+}
+
 // Each of the remaining functions stores one value in its parameter `out`.
 
 #define ANSWER(signature, value) \
@@ -191,8 +224,9 @@ ANSWER(cuDriverGetVersion(int *out), VERSION)
 ANSWER(cudaRuntimeGetVersion(int *out), VERSION)
 ANSWER(cudaOccupancyMaxActiveBlocksPerMultiprocessor(int *out), 2)
 ANSWER(cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *out), 2)
-ANSWER(cudaStreamIsCapturing(void *stream, int *out), cudaStreamCaptureStatusNone)
-ANSWER(cudaStreamGetCaptureInfo(void *stream, int *out), cudaStreamCaptureStatusNone)
+ANSWER(cudaStreamIsCapturing(void *stream, int *out), capture_status(stream))
+ANSWER(cudaGraphGetNodes(void *graph, void *nodes, size_t *out), 1)
+ANSWER(cudaGraphInstantiateWithFlags(long *out), new_handle())
 ANSWER(cudaEventElapsedTime(float *out), 50)  // With many milliseconds, autotuning ends early.
 ANSWER(cublasLtMatmulAlgoGetHeuristic(void *handle, void *operation, void *a, void *b, void *c,
                                       void *d, void *preference, int num_requested,

@@ -13,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import explain_loading
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.tokenize_offline.latent.architectures import VIDEO_CLASSES, Autoencoder
+from nextscale.tokenize_offline.latent.bf16_encoder import Bf16Encoder, is_supported
 from nextscale.tokenize_offline.published.autoencoder import speed_up
 
 
@@ -41,8 +42,19 @@ class AutoencoderNetwork:
         if class_name == "AutoencoderKL":
             speed_up(self.network)
 
+    @cached_property
+    def _bf16_encoder(self) -> Bf16Encoder:
+        return Bf16Encoder(self.network)
+
+    def uses_bf16_encoder(self, device: torch.device) -> bool:
+        """Return whether `encode` would now use the `Bf16Encoder`, which replaces autocast."""
+        return torch.is_autocast_enabled(device.type) and is_supported(self.network)
+
     def encode(self, pixels: Tensor) -> Tensor:
         """Return the most likely latents [B, C, h, w] of pixels [B, 3, H, W] in [-1, 1]."""
+        if self.uses_bf16_encoder(pixels.device):
+            return self._bf16_encoder(pixels)
+
         pixels = pixels.contiguous()
         if self.has_time_axis:
             pixels = pixels[:, :, None]  # An image is a video with one frame.
@@ -70,6 +82,11 @@ class LatentNetwork:
     def is_thread_safe(self) -> bool:
         """Whether `encode` keeps no state. Autoencoders for videos cache earlier frames."""
         return not self.autoencoder.has_time_axis
+
+    @property
+    def is_batch_invariant(self) -> bool:
+        """Whether `encode` computes each image alone, at the current precision."""
+        return self.autoencoder.uses_bf16_encoder(self.codebook.device)
 
     def encode(self, pixels: Tensor) -> Tensor:
         """Encode pixels [B, 3, H, W] to normalised latents, stacked into one vector per cell."""

@@ -92,12 +92,8 @@ def load_convolution(
     return tensors.fill(layer, f"{name}.")
 
 
-class _Winograd(nn.Module):
+class _Winograd(nn.Conv2d):
     """A 3 x 3 convolution that is 2.5 times as fast on a CPU (arXiv:1509.09308), with NNPACK."""
-
-    def __init__(self, convolution: nn.Conv2d) -> None:
-        super().__init__()
-        self.convolution = convolution
 
     def forward(self, x: Tensor) -> Tensor:
         """Convolve with NNPACK's Winograd algorithm where it is available and faster."""
@@ -105,17 +101,15 @@ class _Winograd(nn.Module):
             x.is_cpu and torch._nnpack_available() and not torch.is_autocast_enabled("cpu")
         )
         if not is_supported or x[0, 0].numel() < _MIN_WINOGRAD_CELLS:
-            return self.convolution(x)
+            return super().forward(x)
 
         # PyTorch prefers oneDNN, and has no public function that selects NNPACK for one image.
-        weight = self.convolution.weight
-        bias = self.convolution.bias
-        return torch._nnpack_spatial_convolution(x, weight, bias, padding=(1, 1))
+        return torch._nnpack_spatial_convolution(x, self.weight, self.bias, padding=(1, 1))
 
 
 def speed_up(network: nn.Module) -> nn.Module:
     """Switch 3 x 3 convolutions to a faster CPU algorithm, in place. Their padding must be 1."""
-    for name, layer in list(network.named_modules()):
+    for layer in network.modules():
         if isinstance(layer, nn.Conv2d) and (layer.kernel_size, layer.stride) == ((3, 3), (1, 1)):
-            network.set_submodule(name, _Winograd(layer))
+            layer.__class__ = _Winograd
     return network

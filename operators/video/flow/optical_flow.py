@@ -6,10 +6,10 @@ Search" (arXiv:1603.03590).
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,9 +26,6 @@ from nextscale.operators.models.fixed_batches import Network, run_fixed
 from nextscale.operators.models.model_files import RAFT_SMALL
 from nextscale.operators.video.flow.plain_areas import correct_plain_areas
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
 Pair = tuple[Pixels, Pixels]
 
 FlowField = NDArray[np.float32]
@@ -38,7 +35,7 @@ FlowField = NDArray[np.float32]
 MAX_ASPECT = 4
 _MIN_SIDE = 128  # RAFT needs this many pixels for its four pyramid levels at an eighth of the size.
 _MULTIPLE = 8
-_DEFAULT_BATCH_PAIRS = (1, 16)  # On a CPU, and on a GPU.
+_GPU_BATCH_PIXELS = 128 * 128 * 224  # These are the first frames of 128 pairs in 16:9.
 _DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 
 
@@ -67,7 +64,8 @@ class Flow:
     # apart, the difference from raft_large is 1.02 pixels after 4 iterations, 0.78 after 6, 0.68
     # after 8, 0.63 after 12 and 0.61 after 20.
     updates: int = 8
-    # The number of frame pairs per forward pass of RAFT. Null means 1 on a CPU and 16 on a GPU.
+    # The number of frame pairs per forward pass of RAFT. Null means 1 on a CPU. On a GPU, it
+    # depends on the frames' area: 128 for 16:9 with a short side of 128, and 31 with 256.
     batch_pairs: int | None = None
     # The device for RAFT: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
@@ -165,8 +163,9 @@ class Flow:
                 np.stack(pair) if pair and pair[0].shape == shape else None
                 for pair in resized_pairs
             ]
+            gpu_pairs = max(1, _GPU_BATCH_PIXELS // (shape[0] * shape[1]))
             outputs = run_fixed(
-                inputs, self._load_raft, self.batch_pairs, self.device, _DEFAULT_BATCH_PAIRS
+                inputs, self._load_raft, self.batch_pairs, self.device, (1, gpu_pairs)
             )
             for i, flow in enumerate(outputs):
                 if flow is not None:
@@ -177,23 +176,12 @@ class Flow:
         """Load RAFT on a device, and return a function from frame pairs to their flow."""
         import torch
 
-        from nextscale.operators.video.flow import raft
+        from nextscale.operators.video.flow.raft import load_raft
+        from nextscale.operators.video.flow.raft_forward import estimate_flow
 
-        network = raft.load_raft(self.method, self.weights, device)
-        precision: AbstractContextManager[Any] = nullcontext()
-        if self.precision != "fp32" and device != "cpu":
-            dtype = getattr(torch, _DTYPES[self.precision])
-            precision = torch.autocast(torch.device(device).type, dtype)
-
-        def estimate(frames: "Tensor") -> "Tensor":
-            """Compute the flow [n, h, w, 2] of uint8 frame pairs [n, 2, h, w, 3]."""
-            # RAFT expects two tensors [n, 3, h, w] with values from -1 to 1.
-            first, second = (frames.permute(1, 0, 4, 2, 3).float() / 127.5 - 1.0).contiguous()
-            with precision:
-                fields: list[Tensor] = network(first, second, num_flow_updates=self.updates)
-            return fields[-1].permute(0, 2, 3, 1).contiguous()
-
-        return estimate
+        dtype = getattr(torch, _DTYPES["fp32" if device == "cpu" else self.precision])
+        network = load_raft(self.method, self.weights, device, dtype)
+        return partial(estimate_flow, network, num_updates=self.updates)
 
 
 @dataclass(frozen=True)

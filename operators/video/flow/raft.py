@@ -31,18 +31,20 @@ def identity(method: str, weights: str) -> str:
 
 
 @cache_models(4)
-def load_raft(method: str, weights: str, device: str) -> nn.Module:
-    """Load ``raft_small`` or ``raft_large`` in fp32, once per process.
+def load_raft(
+    method: str, weights: str, device: str, dtype: torch.dtype = torch.float32
+) -> nn.Module:
+    """Load ``raft_small`` or ``raft_large``, once per process.
 
     ``weights`` is a file, `DOWNLOAD` for torchvision's weights, or "" for the bundled weights.
     """
     if weights != DOWNLOAD:
-        return _load_from_file(method, weights or str(RAFT_SMALL)).to(device)
+        return _load_from_file(method, weights or str(RAFT_SMALL)).to(device, dtype)
     network = _create_network(method)
     url = _published_url(method)
     state = load_state_dict_from_url(url, map_location="cpu", check_hash=True, weights_only=True)
     network.load_state_dict(state)
-    return network.to(device)
+    return network.to(device, dtype)
 
 
 def _published_url(method: str) -> str:

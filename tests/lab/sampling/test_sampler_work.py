@@ -107,7 +107,10 @@ def test_the_kv_cache_is_allocated_once(monkeypatch):
     # In the end, the keys and the values each fill half of the cache.
     assert keys_and_values[-1].untyped_storage().nbytes() == 2 * keys_and_values[-1].nbytes
     # The mask has a single row for each of the 3 prompts, which all queries share.
-    assert masks[-1].shape == (3, 1, 1, SMALL.num_codes)
+    pairs = zip(masks, keys_and_values[::2], strict=True)
+    *_, (last_mask, length) = ((mask, key.shape[2]) for mask, key in pairs if mask is not None)
+    assert last_mask.shape == (3, 1, 1, length)
+    assert masks[-1] is None  # Without their texts, the prompts have equal lengths.
 
     # Sampling a text needs only one cache.
     keys_and_values.clear()

@@ -5,8 +5,8 @@ the memory layout, add biases, and normalise with few threads. Here, all activat
 channels-last, and each bias is folded into the next normalisation.
 
 Each image is encoded alone, because a GPU's rounding can depend on an image's place in its batch.
-CUDA graphs on several streams keep the GPU busy nevertheless. A compiler would make an image's
-codes depend on whether its worker has compiled, and on the kernels that it chose.
+CUDA graphs on several streams keep the GPU busy nevertheless. A compiler is no faster, and it would
+make an image's codes depend on whether its worker has compiled, and on the kernels that it chose.
 """
 
 import copy
@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from benchmarks.gpu.variants.cuda_graphs import CudaGraphs
+from nextscale.infra.networks.cuda_graphs import CudaGraphs
 
 _CONCURRENT_PIXELS = 8 * 256**2  # Images with this many pixels in all are encoded at once.
 _MIN_STREAMS = 2  # One image's normalisation then overlaps with another's convolution.
@@ -31,16 +31,23 @@ class _Activations(NamedTuple):
     bias: Tensor  # [C] in fp32.
 
 
+def is_supported(autoencoder: Any) -> bool:
+    """Return whether an autoencoder of diffusers has only the layers that `Bf16Encoder` knows."""
+    config = autoencoder.config
+    return (
+        type(autoencoder).__name__ == "AutoencoderKL"
+        and set(config.down_block_types) == {"DownEncoderBlock2D"}
+        and config.act_fn == "silu"
+    )
+
+
 class Bf16Encoder:
-    """Computes the most likely latents of an `AutoencoderKL` with the default blocks."""
+    """Computes the most likely latents of an autoencoder that `is_supported`."""
 
     def __init__(self, autoencoder: Any) -> None:
         self.encoder = copy.deepcopy(autoencoder.encoder)
         self.graphs = CudaGraphs()
         self.quant_conv = autoencoder.quant_conv or nn.Identity()
-        for name, layer in list(self.encoder.named_modules()):
-            if hasattr(layer, "convolution"):  # `speed_up` has wrapped it for a CPU.
-                self.encoder.set_submodule(name, layer.convolution)
         for layer in self.encoder.modules():
             if isinstance(layer, nn.Conv2d):  # Biases and the weights of norms stay in fp32.
                 weight = layer.weight.data
