@@ -21,7 +21,7 @@ from benchmarks.large_workspace import build
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions import part_scans
+from nextscale.pipelines.decisions import decide, part_scans
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.settings import Decide
