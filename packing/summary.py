@@ -83,7 +83,7 @@ class PlanSummary:
         if not np.array_equal(pack[starts], self.num_packs + np.arange(len(starts))):
             raise ValueError(
                 f"packs {pack[0]} to {pack[-1]} follow {self.num_packs} packs: add each table of "
-                "the plan once, in order"
+                "the pack order once, from first to last"
             )
 
         tokens = rows["num_tokens"].to_numpy()

@@ -18,7 +18,7 @@ sources:
 
 clips:                             # Our operators only score the clips that lack these values.
   given: {aesthetic: aesthetic_score, clarity: clarity_score}
-  probe: {crop_bars: true}         # Remove bars and blurred wings from all frames.
+  probe: {crop_bars: true}         # Removes black bars and blurred sides from all frames.
 
 encoder:                           # The model is a Hugging Face Hub id or a folder.
   model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.

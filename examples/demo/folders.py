@@ -31,7 +31,7 @@ def write_folder(folder: Path, stamp: str, files: Iterable[DemoFile]) -> None:
         written_as, names = _read_marker(folder)
         strange = sorted(set(found) - set(names))
         if strange:
-            raise ConfigError(f"{folder} holds {strange[0]}, not of the demo: name another folder")
+            raise ConfigError(f"{folder} has {strange[0]}, not of the demo: name another folder")
         if written_as == stamp and found == names:
             return
     partial = folder.with_name(f"{folder.name}.partial")

@@ -149,10 +149,10 @@ def run_command(*arguments: str) -> None:
 
 
 def stage_lines() -> Iterator[str]:
-    """Yield a table of the stages: shares as planned and as packed, and the losses."""
+    """Yield a table of the stages: shares as asked for and as packed, and the losses."""
     yield (
         f"{'stage':<14}{'level':>5}{'tokens':>9}{'steps':>6}{'first loss':>11}{'held out':>9}  "
-        f"{'component':<18}{'planned':>8}{'packed':>8}"
+        f"{'component':<18}{'asked':>8}{'packed':>8}"
     )
     for stage in STAGES:
         mixture, training = (config.read(f"{k}_{stage}.yaml") for k in ("mixture", "train"))

@@ -150,7 +150,7 @@ class ExperimentResults:
         experiment = self.experiment
         measure = experiment.measure
         longest_name = max(len(arm.name) for arm in self.arms)
-        width = max(longest_name, len("reference")) + 2
+        width = max(longest_name, len("against")) + 2
 
         yield f"{'variant':<{width}} documents  epochs  {measure}"
         for arm in self.arms:
@@ -164,7 +164,7 @@ class ExperimentResults:
         yield ""
 
         title = f"95% interval ({experiment.seeds} seeds)"
-        yield f"{'variant':<{width}} {'reference':<{width}} difference  {title:<24} verdict"
+        yield f"{'variant':<{width}} {'against':<{width}} difference  {title:<24} verdict"
         for variant, reference, name, result in self.rows:
             if name == measure:
                 difference, interval, verdict = format_verdict(result)

@@ -1,21 +1,14 @@
-# Edited images with an instruction -> scores -> decisions -> documents -> tokens -> packs.
-#   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
-
 media: pair
 dataset: pairs
 workspace: workspace/pairs         # All tables go here. s3://bucket/folder also works.
-
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
     kind: jsonl                    # Choose folder, webdataset, parquet, jsonl, csv or list.
     path: my/edits
     columns: {images: [input, output], instruction: instruction}
-
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 
-encoder:                           # The model is a Hugging Face Hub id or a folder.
-  model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
-
+encoder: {model: google/siglip2-base-patch16-224}  # A folder, or a download of 1.5 GB.
 scores:
   - name: heuristics               # This group needs no models.
     operators: [perceptual_hash, compression, clarity, pair_changes, edit_types]
@@ -39,9 +32,7 @@ scores:
   #     - use: image_classifier    # Reports the highest score among the inputs and the output.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
-
-duplicates:                        # A duplicate has the same inputs, instruction and output.
-  prefer: [width * height, file_bytes]
+duplicates: {prefer: [width * height, file_bytes]}     # The largest of equal edits stays.
 
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
@@ -51,11 +42,7 @@ decide:
     - {name: blurred, keep: "clarity > 0.3"}           # Also rejects empty outputs.
     - {name: distorted, keep: "stretch < 1.15 OR alignment_error IS NULL"}
     - {name: unchanged, keep: "changed_fraction >= 0.002 OR colour_cast >= 10"}
-    # Documents undo the shifts and stretches of editing models. An edit of the whole image needs no
-    # alignment: it has such a category, or it changes all colours and keeps the outlines.
-    # With SigLIP 2, an edit that clearly follows its instruction stays too, although not aligned.
-    # For `task: subject`, remove this rule and the next.
-    - name: not_aligned
+    - name: not_aligned            # Input and output must line up, unless the whole image changes.
       keep: >-
         is_aligned OR coalesce(edit_category, '') IN ('View', 'Style', 'Global')
         OR (colour_cast >= 25 OR changed_fraction >= 0.8) AND edge_similarity >= 0.15
@@ -72,23 +59,8 @@ decide:
       # The judge only sees the first input. For `task: subject`, use its prompt judge_subject.txt.
       keep: least(edit_followed, edit_preserved) >= 4 OR num_inputs > 1
     - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
-  # balance: {by: edit_category, target: {Local: 0.5, Global: 0.2, Style: 0.1}, max_repeats: 2}
 
-documents: {level: 256, task: edit}          # Use `subject` for a subject shown in a new scene.
+documents: {level: 256, task: edit}  # For `subject`, remove `not_aligned` and `unrelated`.
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {}
 pack: {packing: {tokens_per_pack: 20480}}
-
-# To train a tiny model on the packs, uncomment this section and run: nextscale train RECIPE
-# train:
-#   steps: 800
-#   epochs: 100                    # The run ends at `steps` or `epochs`, whichever comes first.
-#   optimizer: muon                # For a large model, use `adamw` and a lower learning rate.
-#   learning_rate: 8e-3
-#   warmup_steps: 30
-#   decay: cosine
-#   scale_alpha: 0                 # All image codes have the same weight in the loss.
-#   zero_stage: 0
-#   restrict_text_vocabulary: true # The model only has the text tokens that occur in the packs.
-#   model: {hidden_size: 64, intermediate_size: 128, num_layers: 2, num_heads: 2, num_kv_heads: 2,
-#           qk_norm: true, image_inputs: accumulated, head: codebook, init_std: 0.06}

@@ -18,7 +18,7 @@ were computed with several such settings.
 import logging
 import pickle
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Generator, Sequence
 from concurrent.futures import wait
 from contextlib import ExitStack, closing
@@ -315,8 +315,12 @@ def _run_with_progress(
         its_costs.file = (job.storage, _new_cost_file(other.phase))
     costs_by_source = [costs, *other_costs]
     unit = "files" if job.phase.lists_files else "rows"
+    # The lines have the name of the first table, which may be cheap.
+    followers = ", ".join(follower.phase.table for follower in job.followers)
+    includes = f"including {followers}" if followers else ""
     progress = UnitProgress(table, queue.count_waiting_rows(), unit)
-    num_left_out = 0  # These rows are valid, but were rejected for their content or repeat a key.
+    progress.note = f"  {includes}".rstrip()
+    outcomes: Counter[str] = Counter()
     has_warned = False
 
     summaries = _summaries(jobs, queue, sized, progress)
@@ -335,19 +339,27 @@ def _run_with_progress(
             progress.total += summary["num_rows"] - expected_rows
             if sized.cpu_workers:
                 progress.note = f"  {busy_fractions(costs.amounts, sized.resources)}"
-            elif job.followers:  # The line has the name of the first table, which may be cheap.
-                progress.note = f"  {slowest_step(costs)}"
+            elif job.followers:
+                progress.note = f"  {includes}: {slowest_step(costs)}"
             progress.num_failed += len(summary["errors"])
             progress.advance(summary["number"], summary["num_rows"])
 
-            num_left_out += summary["num_failed"] - len(summary["errors"])
+            outcomes.update(_count_outcomes(summary))
             if jobs[summary["source"]] is job:
                 yield summary
 
-    failed = f"{progress.num_failed:,} failed" if progress.num_failed else ""
-    left_out = f"{num_left_out:,} left out" if num_left_out else ""
+    counts = [f"{count:,} {outcome}" for outcome, count in outcomes.items() if count]
     advice = advise(costs.amounts, sized.resources)
-    progress.close(", ".join(note for note in (failed, left_out, advice) if note))
+    progress.close(", ".join(note for note in (*counts, includes, advice) if note))
+
+
+def _count_outcomes(summary: Summary) -> dict[str, int]:
+    """Return the rows of a unit that have an error, by the state that their samples get."""
+    return {
+        "failed": summary["num_failed"] - summary["num_rejections"],
+        "rejected": summary["num_rejections"] - summary["num_not_packed"],
+        "not packed": summary["num_not_packed"],
+    }
 
 
 def _summaries(

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
-from nextscale.infra.tables.names import Trait, has_trait
+from nextscale.infra.tables.names import Tables, Trait, has_trait
 from nextscale.infra.tables.records import Part, TableRecord, load_record, load_variants
 from nextscale.infra.tables.undo import REFUSED
 from nextscale.infra.wording import count_of
@@ -22,7 +22,7 @@ class State(NamedTuple):
     """A line of `nextscale status`."""
 
     table: str
-    state: Literal["done", "partial", "stale", "missing", "waiting", "queued", "running"]
+    state: Literal["done", "partial", "outdated", "missing", "waiting", "queued", "running"]
     reason: str
     inputs: tuple[str, ...] = ()  # The tables that it is computed from, if they are known.
 
@@ -116,15 +116,36 @@ def _find_state(storage: Storage, comparison: Comparison) -> State:
             reason += ", a run was interrupted"
         return State(table.table, "missing", reason)
     if comparison.has_new_parameters:
-        is_partial = isinstance(table, PhaseSpec) and table.shares_rows_with(record)
-        rows = "only the rows that they touch" if is_partial else f"all {record.num_rows:,} rows"
-        return State(table.table, "stale", f"its parameters have changed: {rows}")
+        return State(table.table, "outdated", _describe_new_settings(table, record))
     if comparison.waits_for:
         return State(table.table, "waiting", f"for {comparison.waits_for[0]}: only changed rows")
     if comparison.is_outdated:
-        return State(table.table, "stale", _describe_changes(storage, table, record))
-    failed = f", {record.num_failed:,} failed" if record.num_failed else ""
-    return State(table.table, "done", f"{record.num_rows:,} rows{failed}")
+        return State(table.table, "outdated", _describe_changes(storage, table, record))
+    return State(table.table, "done", _describe_content(record))
+
+
+def _count_rows(record: TableRecord) -> str:
+    return count_of(record.num_rows, "packs" if Tables.PACKS.includes(record.table) else "rows")
+
+
+def _describe_content(record: TableRecord) -> str:
+    """Describe the rows of an up-to-date table."""
+    if not record.num_failed:
+        return _count_rows(record)
+    # Other tables also count the rejected samples, and the kept ones that are not packed.
+    outcome = "failed" if has_trait(record.table, Trait.DECIDES) else "without output"
+    return f"{_count_rows(record)}, {record.num_failed:,} {outcome}"
+
+
+def _describe_new_settings(table: Table, record: TableRecord) -> str:
+    """Describe which settings have outdated a table, and what follows from them."""
+    if Tables.DUPLICATES.includes(table.table):
+        return "the rules or `duplicates` have changed, which choose the copy that stays"
+    if has_trait(table.table, Trait.DECIDES):
+        return "the rules or the resampling have changed, which only read stored scores"
+    if isinstance(table, PhaseSpec) and table.shares_rows_with(record):
+        return "its settings have changed, which only affects some rows"
+    return f"its settings have changed, which affects its {_count_rows(record)}"
 
 
 def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> str:

@@ -51,6 +51,8 @@ class Summary(Unit):
     is_postponed: bool  # Whether it was skipped for now, because its task has crashed.
     num_failed: int  # This includes the rows that were rejected, or that repeat a key.
     errors: list[dict[str, str]]  # The errors of the other failed rows.
+    num_rejections: int  # The rows of `num_failed` with one of `REJECTIONS`.
+    num_not_packed: int  # The rejections with one of `PACK_LIMITS`.
     num_reused_errors: int  # This many of the first `errors` were already stored.
     finished: bytes | None  # The pickled `FinishedPart`, if the unit `is_only`.
     batches: list[BatchTimes]

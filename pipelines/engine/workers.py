@@ -19,9 +19,11 @@ from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
+from nextscale.infra.schema import LEFT_OUT, PACK_LIMITS, REJECTIONS
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, USES, take_used
 from nextscale.operators.media_columns import count_images
@@ -239,6 +241,8 @@ class UnitWorker:
             "is_postponed": work.is_postponed,
             "num_failed": count_failed(rows),
             "errors": _list_errors(rows),
+            "num_rejections": _count_errors(rows, set(REJECTIONS) - set(LEFT_OUT)),
+            "num_not_packed": _count_errors(rows, PACK_LIMITS),
             "num_reused_errors": sum(len(_list_errors(reused)) for reused in work.reused),
             "finished": pickled_part,
             "batches": work.batches,
@@ -365,6 +369,15 @@ def _list_errors(table: pa.Table) -> list[dict[str, str]]:
         return []
     errors: list[dict[str, str]] = table["error"].filter(Retry().mask(table["error"])).to_pylist()
     return errors
+
+
+def _count_errors(table: pa.Table, types: Iterable[str]) -> int:
+    """Return the number of rows whose error has one of some types."""
+    if not count_failed(table):
+        return 0
+    has_type = pc.is_in(pc.struct_field(table["error"], "type"), pa.array(list(types)))
+    count: int = pc.sum(has_type).as_py()
+    return count
 
 
 def with_reproduction(error: PluginError) -> PluginError:

@@ -7,6 +7,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.mixtures.recipe import Mixture, load_component_recipe, load_mixture
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.training import (
+    ADD_TRAINING,
     train_config,
 )
 from nextscale.pipelines.train.train import load_packs, train_with_lease
@@ -18,10 +19,7 @@ def train_mixture(name: str, overrides: Overrides) -> str:
     mixture, folder = load_mixture(name, overrides)
     config = train_config(mixture)
     if config is None:
-        raise ConfigError(
-            f"the mixture {name} does not have a `train` section: add "
-            "`train: {steps: 1000, epochs: 100}`"
-        )
+        raise ConfigError(f"the mixture {name} does not have a `train` section: {ADD_TRAINING}")
     packs = load_packs(mixture, name)
     # Only samples need the tokenizers, so other runs work without the recipes of the datasets.
     has_prompts = config.prompts or config.text_prompts

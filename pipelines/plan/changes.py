@@ -49,8 +49,13 @@ class Change:
             return " ".join(filter(None, (self.name, "would take", self.precision, *costs)))
         costs += [count_of(self.num_downloads, "downloads")] if self.num_downloads else []
         costs += [f"{clock(self.gpu_s)} hours of GPU time"] if self.gpu_s else []
-        text = f"{self.name} would {' and '.join(amounts)} of its {self.num_stored:,} {self.unit}"
-        text += f" ({', '.join(costs)})" if costs else ""
+        effect = f"would {' and '.join(amounts)}"
+        bound = ""
+        if self.precision == "up to" and self.num_redone == self.num_stored and not self.num_lost:
+            effect = "would redo some or all"  # "Up to all" reads like all.
+            bound = "at most "
+        text = f"{self.name} {effect} of its {self.num_stored:,} {self.unit}"
+        text += f" ({bound}{', '.join(costs)})" if costs else ""
         return f"{text}, because {self.cause}" if self.cause else text
 
     def _format(self, count: int) -> str:

@@ -336,12 +336,12 @@ def count_samples(
             unscored = [item for plan, _ in plans for item in plan.list_unscored()]
             num_renamed = min(num_absent, count_renamed(con, storage, output, after, unscored))
 
-    left_out = f"are left out, mostly for `{reason}`" if reason else "are left out"
+    rejected = f"are rejected, mostly for `{reason}`" if reason else "are rejected"
     absent = "are no longer in its sources" if is_certain else "are in missing or smaller files"
     causes = {
         "have new names": num_renamed,
         absent: num_absent - num_renamed,
-        left_out: num_lost - num_absent,
+        rejected: num_lost - num_absent,
     }
     yield Change(
         output.name,

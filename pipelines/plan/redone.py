@@ -23,6 +23,7 @@ from nextscale.pipelines.stages.extract_codes.token_phase import TokenPhase
 NEW_SETTINGS = "its settings or operators have changed"
 NEW_CONTENT = "their content has changed"
 NEW_SAMPLES = "The run also counts the new samples"
+KEEPS_CODES = "Only the images that change are encoded again"
 
 
 def plan_new_settings(storage: Storage, outdated: Sequence[Comparison]) -> Iterator[Change]:
@@ -60,7 +61,8 @@ def plan_new_settings(storage: Storage, outdated: Sequence[Comparison]) -> Itera
         if _downloads_again(storage, phase, record):
             change = replace(change, num_downloads=num_rows)
         if not comparison.has_new_parameters:
-            change = replace(change, cause=f"{new_inputs[0]} changes", precision="up to")
+            reuse = f". {KEEPS_CODES}" if _encodes_images(phase) else ""
+            change = replace(change, cause=f"{new_inputs[0]} changes{reuse}", precision="up to")
         if waits_to_ask:  # Otherwise, `plan_rows` counts them.
             change = replace(change, num_requests=num_rows, precision="up to")
         is_tokenizing = parse_table(phase.table).kind in TOKENIZING

@@ -79,15 +79,21 @@ def check_kind(name: str | Path, *accepted: str) -> str:
                 )
 
     if accepted and kind not in accepted:
-        fix = f"run `nextscale {KINDS[kind].command} {shlex.quote(str(name))}`"
-        if kind == "mixture":
-            fix += ", or name the recipe of one of its datasets"
-        elif kind == "decoder_training":
-            fix += ", or name the recipe of its packs"
-        elif kind == "dataset":
-            fix = f"name a file with the line `kind: {accepted[0]}`"
-        raise ConfigError(f"{name} is a {kind} recipe, expected {' or '.join(accepted)}: {fix}")
+        command = f"nextscale {KINDS[kind].command} {shlex.quote(str(name))}"
+        raise ConfigError(
+            f"{name} is a {kind} recipe, but this needs a {' or '.join(accepted)} recipe: name "
+            f"{_describe_other_file(kind, accepted)}. The given file is for `{command}`"
+        )
     return kind
+
+
+def _describe_other_file(kind: str, accepted: tuple[str, ...]) -> str:
+    """Return what to name instead of a file whose kind is not ``accepted``."""
+    if "dataset" not in accepted:
+        return f"a file with the line `kind: {accepted[0]}`"
+    if kind == "mixture":
+        return "the recipe of one of its `components`"
+    return "the recipe of its packs" if kind == "decoder_training" else "a file with `sources`"
 
 
 def find_recipe(name: str | Path, kind: str) -> Path:

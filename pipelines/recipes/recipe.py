@@ -78,6 +78,7 @@ from nextscale.pipelines.recipes.sections import (
     ScoreGroup,
     Tokenize,
 )
+from nextscale.pipelines.recipes.training import ADD_TRAINING
 from nextscale.pipelines.recipes.validation import (
     check_hold_out,
     check_level,
@@ -357,10 +358,7 @@ class Recipe:
             return
         advice = f"add `{section}: {{}}`"
         if section == "train":
-            advice = (
-                "uncomment it at the end of a recipe from `nextscale init`, "
-                "or add `train: {steps: 1000, epochs: 100}`"
-            )
+            advice = ADD_TRAINING
         raise ConfigError(
             f"the recipe of `{self.dataset}` does not have a `{section}` section: {advice}"
         )

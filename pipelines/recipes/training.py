@@ -12,6 +12,8 @@ from nextscale.infra.tables.records import TableRecord, load_versions
 if TYPE_CHECKING:
     from nextscale.trainer.config import TrainConfig
 
+ADD_TRAINING = "copy the one for a tiny model from docs/guides/training.md"
+
 
 class Trainable(Protocol):
     """A recipe that has packs, and may have a section ``train``."""

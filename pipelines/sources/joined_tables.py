@@ -112,7 +112,7 @@ class JoinedTable(Table):
     def _report(self, counts: Counts) -> None:
         """Print how many samples each table has matched, and which of its values are not used."""
         for join in self.joins:
-            rest = ", and the others are left out" if join.settings.subset else ""
+            rest = ", and the others are rejected" if join.settings.subset else ""
             logger.info(
                 f"  {self.table:<28} {counts[join.step, MATCHED]:,} of {self.index.num_rows:,} "
                 f"samples have a row in {join.settings.path}{rest}"

@@ -321,7 +321,9 @@ def step_label(step: str) -> str:
     """Return the name under which a step is shown, which ends with its reason if it has one."""
     if step == RESAMPLED:
         return "rejected by topic resampling"
-    # The line's place below "selected" shows that a loss is a later one.
+    if step == "selected":  # These samples are kept, unless a later stage loses them.
+        return "remaining"
+    # The line's place below "remaining" shows that a loss is a later one.
     return re.sub(r"^(failed|rejected) later ", r"\1 ", step)
 
 
@@ -340,8 +342,7 @@ def funnel_lines(
         if step == "selected" and ("kept", count) in steps:
             continue  # The two steps only differ after later losses.
         percentage = "" if step.startswith(NOT_SAMPLES) else f"{count / max(num_seen, 1):.1%}"
-        name = "selected by the rules" if step == "selected" else step_label(step)
-        rows.append((name, f"{count:,}", percentage))
+        rows.append((step_label(step), f"{count:,}", percentage))
         cells = [f"{column[step]:,}" if step in column else "" for column in columns]
         wide_rows.append((*rows[-1], *cells))
         if step == "kept":

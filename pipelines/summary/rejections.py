@@ -50,7 +50,7 @@ from nextscale.pipelines.summary.text_faults import (
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
 MAX_REASONS = 6  # The summary names this many reasons for losses, and sums up the others.
-MIN_ADVISED_SHARE = 0.2  # A rule that rejects less does what it is for, and gets no advice.
+MIN_ADVISED_SHARE = 0.2  # A rule or limit that removes less does its job, and gets no advice.
 _OTHER_LANGUAGES = (
     "  This threshold suits English. In our test, it rejected 4 of 12 true texts in other "
     "languages: see docs/guides/crawls.md"
@@ -80,8 +80,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "uncertain_copy": "`explain` names what they resemble: `keep` those that are other images",
     "too_elongated": "raise documents.max_cropped, if the texts do not describe the edges",
     "too_few_frames": (
-        "lower frames.min_frames (a frame only counts if its objects have changed), or "
-        "frames.rule.min_prominence to keep more clips with a moving camera"
+        "set frames.min_frames=1, which packs one frame of a clip in which only the camera moves"
     ),
     "too_small_for_level": "use larger images, or lower documents.level",
 }
@@ -108,7 +107,7 @@ class _Loss(NamedTuple):
     reason: str
     num_lost: int
     num_total: int  # The size of the population.
-    population: str  # Either "samples" or "selected samples".
+    population: str  # Either "samples" or "remaining samples".
 
 
 def count_documents(recipe: Recipe) -> int:
@@ -241,7 +240,7 @@ def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:
     for step, count in steps:
         if step == "selected":  # Later losses are measured against the selected samples.
             num_total = count
-            population = "selected samples"
+            population = "remaining samples"
         match = _LOSS.fullmatch(step)
         if match and count:
             status, reason = match.groups()
@@ -328,9 +327,9 @@ def _balance_lines(recipe: Recipe, subset: Subset) -> Iterator[str]:
         topic = max(before, key=before.get)
         after = "after this and the losses of later stages" if num_lost else "after"
         yield (
-            f"resampling drops {num_dropped / num_passed:.1%} of the samples that pass the rules. "
-            f"The largest topic has {before[topic] / sum(before.values()):.1%} before ({topic}), "
-            f"and {new_share:.1%} {after} ({new_topic}){_estimated(subset)}"
+            f"resampling rejects {num_dropped / num_passed:.1%} of the samples that pass the "
+            f"rules. The largest topic has {before[topic] / sum(before.values()):.1%} before "
+            f"({topic}), and {new_share:.1%} {after} ({new_topic}){_estimated(subset)}"
         )
     num_waived = load_existing(recipe.storage, table).metadata.get(NUM_WAIVED)
     if num_waived:
@@ -411,14 +410,17 @@ def _not_packed_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[
             continue
         reason = step.removeprefix(f"{NOT_PACKED} ")
         stage, _, type_ = reason.partition(":")
+        line = (
+            f"{count:,} of {num_kept:,} kept samples of {recipe.dataset} are not packed: {reason}"
+        )
+        if type_ in PACK_LIMITS and count < MIN_ADVISED_SHARE * num_kept:
+            yield line
+            continue
         exports = "" if stage == "load" else "This does not affect exports at full size. "
         fix = "see their `error` in the view `tokens`"
         if type_ in PACK_LIMITS or type_ in _BEFORE_RETRY:
             fix = _FIXES[type_]
-        yield (
-            f"{count:,} of {num_kept:,} kept samples of {recipe.dataset} are not packed: {reason}\n"
-            f"  {exports}To pack them, {fix}"
-        )
+        yield f"{line}\n  {exports}To pack them, {fix}"
 
 
 def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:

@@ -1,15 +1,10 @@
-# Web pages of texts and images -> scores -> decisions -> interleaved documents -> tokens -> packs.
-#   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
-
 media: web
 dataset: web
 workspace: workspace/web           # All tables go here. s3://bucket/folder also works.
-
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
     kind: jsonl                    # Choose jsonl or parquet.
     path: my/pages                 # Rows need `texts` and `images`, two lists of equal length.
-
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 
 scores:
@@ -24,7 +19,6 @@ scores:
   #     - use: image_classifier    # Reports the highest score among the kept images.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
-
 duplicates:                        # Finds pages with identical texts and images, or similar texts.
   near_text: {threshold: 0.8}
   prefer: [num_images_kept, num_chars]
@@ -42,17 +36,3 @@ documents: {level: 256}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}
-
-# To train a tiny model on the packs, uncomment this section and run: nextscale train RECIPE
-# train:
-#   steps: 800
-#   epochs: 100                    # The run ends at `steps` or `epochs`, whichever comes first.
-#   optimizer: muon                # For a large model, use `adamw` and a lower learning rate.
-#   learning_rate: 8e-3
-#   warmup_steps: 30
-#   decay: cosine
-#   scale_alpha: 0                 # All image codes have the same weight in the loss.
-#   zero_stage: 0
-#   restrict_text_vocabulary: true # The model only has the text tokens that occur in the packs.
-#   model: {hidden_size: 64, intermediate_size: 128, num_layers: 2, num_heads: 2, num_kv_heads: 2,
-#           qk_norm: true, image_inputs: accumulated, head: codebook, init_std: 0.06}

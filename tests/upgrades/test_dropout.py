@@ -62,7 +62,7 @@ def test_only_the_scores_of_that_version_are_computed_again(
     edit_all("runs/*.json", versions={"nextscale": release})
 
     monkeypatch.setenv("VALUE", "2")
-    state = "done    " if value == 1 else "stale   "
+    state = "done    " if value == 1 else "outdated"
     assert f"{state} scores/pool/net" in command("status", recipe)
     upgrade_workspace(Storage("workspace"), parallel_map)
     assert f"{state} scores/pool/net" in command("status", recipe)

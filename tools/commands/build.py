@@ -331,7 +331,7 @@ def run(
     if result.packs:
         echo(f"The packs are in {result.packs}: read them with nextscale.open_packs")
     if result.packs and dataset.train is None:
-        echo("To train a model on them, first uncomment or add the recipe's `train` section.")
+        echo("To train a model on them, first add a `train` section: see docs/guides/training.md")
         print_next("train", recipe, overrides=overrides)
     elif result.packs and until == "pack":
         print_next("train", recipe, overrides=overrides)

@@ -335,7 +335,7 @@ def _print_plan(storage: Storage, removal: Removal, places: Places) -> None:
     for name in sorted(removal.related - removal.returning):
         echo(f"  does not include {name}, which is a near-duplicate or shares a file")
     for name in sorted(removal.uncertain):
-        echo(f"  holds {name}, which may be a copy: a new `keep` admits it, and --ids removes it")
+        echo(f"  rejects {name}, which may be a copy: a new `keep` admits it, --ids removes it")
     for line in describe_removal(storage, removal, places):
         echo(line)
 
@@ -452,7 +452,7 @@ def _derived_files(
     in_root = [path for path, _, _ in storage.find(is_deep=False)]
     for path in in_root:
         if path.endswith(".html") and is_own_page(storage, path):
-            yield path, "page, which its command can write again"
+            yield path, "whole page, which you can write again"
 
     # Only our own folders are searched, because another workspace may lie below this one.
     kinds = {parse_table(table).kind for table in catalog.table_paths(storage)}
@@ -477,7 +477,7 @@ def forget(recipe: Recipe | Datasets, removal: Removal, places: Places | None = 
     reread = removal.held | removal.held_contents
     takedown = forgotten.add(storage, removal.blocked, removal.images, reread)
     if removal.images:
-        echo(f"later copies are held as `{UNCERTAIN_COPY}` of the takedown {takedown}")
+        echo(f"copies that arrive later are rejected as `{UNCERTAIN_COPY}`, by {takedown}")
 
     replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():

@@ -120,7 +120,7 @@ def _search_files(storage: Storage, sizes: dict[str, int], search: _Search) -> l
     """Search files in parallel, given their sizes by path, and return the paths with a match."""
     tasks = list(_divide(sizes))
     matches = []
-    progress = Progress("search of all files", len(tasks), "tasks")
+    progress = Progress("search of all files", len(tasks), "chunks")
     for paths in parallel_map(_find_in, ((storage, files, search) for files in tasks)):
         matches += paths
         progress.add(1)

@@ -50,10 +50,8 @@ TRANSITIONS = "\ntransitions:"
 JUDGE = "use: judge"  # A starter with this operator can use a server too.
 # The score group and the rule against unsafe images, which are comments in the starters.
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
-NO_SAFETY = (
-    "no rule rejects unsafe (NSFW) images. To add it, uncomment the score group `safety` and the "
-    "rule `unsafe`"
-)
+BLOCKLIST = re.compile(r"(?m)^# blocklist: .*\n")
+NO_SAFETY = "no rule rejects unsafe (NSFW) images: docs/guides/safety.md has one to copy"
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
 USELESS_FRACTION = 0.3  # A model rewrites about this fraction of a crawl's captions.
@@ -176,11 +174,12 @@ def create_recipe(
 
     if needs_downloads:
         section = "downloads: {}                      # Downloads the images from their URLs."
-        text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
+        text = text.replace("\nscores:", f"\n{section}\nscores:", 1)
     if needs_downloads or modality.is_crawled or options.is_crawl:
         text, note = enable_safety(text, is_offline=offline)
         notes.append(note)
-    elif SAFETY.search(text):
+    elif SAFETY.search(text):  # Only data from the web get these suggestions.
+        text = BLOCKLIST.sub("", SAFETY.sub("", text))
         notes.append(NO_SAFETY)
     text = write_sources(text, sources, output)
 
@@ -317,7 +316,7 @@ def _adapt_to_crawl(
     if evidence:
         note = f"{evidence[0]}, so {note}. For images that a person has chosen, use --no-crawl"
     if not options.has_encoder:
-        note += ". Most of these rules need SigLIP 2, and are left out"
+        note += ". Most of these rules need SigLIP 2, so the recipe lacks them"
     return options, note
 
 
@@ -466,7 +465,7 @@ def _adapt_images(
 
     option = "use --captions instead of --offline" if is_offline else "use --captions"
     if not lacks_many or (options.is_crawl and count.num_usable):
-        return options, f"the others are left out. For a model to write theirs, {option}"
+        return options, f"the others get no document. For a model to write theirs, {option}"
     return replace(options, allow_no_text=True), (
         f"the others are kept without text. For a model to write theirs, {option}"
     )
@@ -529,7 +528,7 @@ def pin_models(text: str) -> str:
         return f"{prefix}{find_checkpoint(model).identity}"
 
     try:
-        return re.sub(r'(?m)^( +model: )([^"{\s]\S*)', pin, text)
+        return re.sub(r'(?m)^( +model: |encoder: \{model: )([^"{\s][^}\s]*)', pin, text)
     except HubOfflineError:
         raise ConfigError(
             "Hugging Face is not reachable: try again, or add --offline to use the bundled models"
@@ -546,7 +545,10 @@ def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
         return re.sub(r"(?m)^( +)# ", r"\1", lines[0])
 
     if is_offline:
-        return text, f"warning: {NO_SAFETY}. They are off because: --offline has no model for it"
+        return text, (
+            "warning: no rule rejects unsafe (NSFW) images, because --offline has no model for it. "
+            "To add it, uncomment the score group `safety` and the rule `unsafe`"
+        )
 
     [model] = re.findall(r"# +model: (\S+)", "".join(SAFETY.findall(text)))
     text = SAFETY.sub(uncomment, text)

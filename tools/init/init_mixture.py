@@ -23,21 +23,13 @@ from nextscale.tools.init.yaml_text import to_yaml
 WEIGHTS = {"images": 70, "texts": 18, "pairs": 8}
 OTHER_WEIGHT = 4  # The paper's share of interleaved documents.
 TEMPLATE = """\
-# Several datasets in the same packs.
-#   nextscale pack {output}     then: nextscale report {output}
-
 kind: mixture
 name: {name}
 workspace: {workspace}
-
-# A `share` is a fraction of the tokens. The component that runs out first limits the packs: to use
-# more of the others, lower its `share`, or repeat it with `max_epochs`.
-components:
+# The component that runs out first limits the packs: lower its `share`, or raise its `max_epochs`.
+components:                        # A `share` is a fraction of the tokens.
 {components}
-num_tokens: null                   # As many as the shares allow.
-packing:
-  tokens_per_pack: {tokens_per_pack}
-  seed: {seed:<26} # It chooses the documents. Change it to draw others.
+packing: {{tokens_per_pack: {tokens_per_pack}, seed: {seed}}}  # Another seed draws other documents.
 split_at_images: {split_at_images:<17} # Whether to split clips and pages that exceed a pack.
 """
 
@@ -67,10 +59,9 @@ def create_mixture(files: Sequence[str], output: str | Path | None = None) -> Ne
     if isinstance(first.workspace, ResolvedPath):  # The recipe has a relative path.
         workspace = os.path.relpath(workspace)
     text = TEMPLATE.format(
-        output=output,
         name=to_yaml(name),
         workspace=to_yaml(path_from(output, workspace)),
-        components="".join(f"  - {to_yaml(component)}\n" for component in components),
+        components="\n".join(f"  - {to_yaml(component)}" for component in components),
         tokens_per_pack=max(pack.packing.tokens_per_pack for pack in packs),
         seed=default_seed(name),
         split_at_images=to_yaml(any(pack.split_at_images for pack in packs)),

@@ -140,7 +140,7 @@ def _remove_unavailable(text: str, options: StarterOptions) -> str:
         rules.append("signature")
     if not options.has_encoder or not options.has_semantic:
         rules.append("crop")
-        text = re.sub(r"(?m)^duplicates: .*", "duplicates: {}", text)
+        text = set_value(text, "duplicates", "{}")
 
     text = remove_entries(text, *(f"decide.rules.{name}" for name in rules))
     if not options.has_models and not options.has_ocr:
@@ -157,7 +157,7 @@ def _adapt_videos(text: str, options: StarterOptions) -> str:
     if options.server or options.has_captioner:
         variant = _variant("server" if options.server else "captioner")
         text = copy_entries(text, variant, "transitions.operator")
-    if options.server and not options.has_encoder:
+    if options.has_encoder:  # The recipe's encoder is the default.
         return remove_entries(text, "transitions.operator.caption_encoder")
     return text
 

@@ -190,4 +190,4 @@ def describe_audit(subsets: Sequence[AuditedSubset], by: str) -> Iterable[str]:
 
     if dropped:
         condition = f"{_subset_sql(by)} NOT IN ({', '.join(dropped)})"
-        yield f"More than {MAX_BAD_FRACTION:.0%} are bad. This rule drops them: {condition}"
+        yield f"More than {MAX_BAD_FRACTION:.0%} are bad. This rule rejects them: {condition}"

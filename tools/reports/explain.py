@@ -40,8 +40,10 @@ def explain(
     records = catalog.records(storage, dataset=dataset)
     with catalog.connect(storage, query="results") as con:
         sample_id, key = _find_sample(con, storage, records, sample)
-        heading = [f"{sample_id}  {one_line(key)}", *_describe_outcomes(con, sample_id)]
+        outcomes = _read_outcomes(con, sample_id)
+        heading = [f"{sample_id}  {one_line(key)}", *map(_describe_outcome, outcomes)]
         rows = list(_read_rows(con, storage, records, sample_id))
+    _mark_later_losses(rows, outcomes)
     runs = list(_describe_training(storage, sample_id)) if list_runs(storage) else []
 
     if not full:
@@ -57,19 +59,29 @@ def explain(
         yield from steps
 
 
-def _describe_outcomes(con: duckdb.DuckDBPyConnection, sample_id: str) -> Iterator[str]:
-    """Yield a line with the sample's result in each dataset."""
+def _read_outcomes(con: duckdb.DuckDBPyConnection, sample_id: str) -> list[dict[str, Any]]:
+    """Return the sample's result in each dataset."""
     if ("results",) not in con.execute("SHOW TABLES").fetchall():
-        return
-    outcomes = con.execute(
-        "SELECT dataset, status, reason, not_packed, location FROM results WHERE sample_id = ?",
-        [sample_id],
-    ).fetchall()
-    for name, status, reason, not_packed, location in outcomes:
-        outcome = f"{status} ({one_line(reason)})" if reason else status
-        if not_packed:
-            outcome += f", but not packed ({not_packed})"
-        yield f"  {name}: {outcome}  {one_line(location or '')}"
+        return []
+    query = "SELECT dataset, status, reason, not_packed, location FROM results WHERE sample_id = ?"
+    return _fetch_dicts(con, query, [sample_id])
+
+
+def _describe_outcome(outcome: dict[str, Any]) -> str:
+    text = outcome["status"]
+    if outcome["reason"]:
+        text += f" ({one_line(outcome['reason'])})"
+    if outcome["not_packed"]:
+        text += f", but not packed ({outcome['not_packed']})"
+    return f"  {outcome['dataset']}: {text}  {one_line(outcome['location'] or '')}"
+
+
+def _mark_later_losses(rows: list[TableRow], outcomes: list[dict[str, Any]]) -> None:
+    """Add a remark to the decisions that keep a sample which a later stage has lost."""
+    lost_in = {outcome["dataset"] for outcome in outcomes if outcome["status"] != "kept"}
+    for table, row in rows:
+        if row.get("status") == "kept" and parse_table(table).name in lost_in:
+            row["status"] = "kept until a later stage"
 
 
 def _read_rows(
@@ -86,8 +98,6 @@ def _read_rows(
         documents.update(row["doc_id"] for row in rows if "doc_id" in row)
 
         for row in rows:
-            if row.get("status") == "kept":  # A later phase may still reject the sample.
-                row["status"] = "selected"
             if row.get("topic") and row.get("reason") == f"balance:{row['topic']}":
                 row["reason"] += describe_cap(record, row["topic"])
             if row.get("failed_rules"):

@@ -113,11 +113,11 @@ def _load_datasets(mixture: Mixture, folder: Path) -> dict[str, Recipe]:
 
 
 def _format_fractions(components: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield the lines of a table with each component's planned and packed fraction of tokens."""
+    """Yield the lines of a table with each component's asked and packed fraction of tokens."""
     names = [component["name"] for component in components]
     width = max(len(name) for name in ["component", *names])
     yield (
-        f"{'component':<{width}} {'tokens':>17} {'planned':>8} {'packed':>8} {'max. dev.':>9} "
+        f"{'component':<{width}} {'tokens':>17} {'asked':>8} {'packed':>8} {'max. dev.':>9} "
         f"{'epochs':>8}"
     )
     for component in components:

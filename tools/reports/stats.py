@@ -124,7 +124,7 @@ def _funnel_blocks(recipe: Recipe, *, is_exact: bool, full: bool) -> list[Block]
     last_kept = max(number for number, line in enumerate(table) if line.startswith("kept "))
     notes = []
     if any(step.startswith(NOT_PACKED) for step, _ in counted.steps):
-        notes.append(f"In SQL, the reasons for `{NOT_PACKED}` are in `outcomes.no_tokens`.")
+        notes.append(f"In SQL, the reasons for `{NOT_PACKED}` are in `results.not_packed`.")
     return [
         Block(["", *table], min_lines=last_kept + 2 + _OUTPUT_LINES, last_lines=notes),
         Block(lines[len(table) :], min_lines=3),

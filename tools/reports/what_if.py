@@ -270,7 +270,7 @@ def _topic_table(subset: Subset, before: RuleCounts, after: RuleCounts) -> list[
         topics, key=lambda topic: (-max(before.passed[topic], after.passed[topic]), topic)
     )
 
-    headers = ["topic", "passed now", "what if", "selected now", "what if"]
+    headers = ["topic", "passed now", "what if", "after resampling", "what if"]
     columns = [before.passed, after.passed, before.selected, after.selected]
     rows = []
     for topic in largest_first[:MAX_TOPICS]:

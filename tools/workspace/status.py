@@ -166,7 +166,7 @@ def _table_states(storage: Storage, comparisons: Sequence[Comparison]) -> list[S
     for comparison in comparisons:
         state = state_of(storage, comparison)
         if state.table in outdated_by_upgrade:
-            state = state._replace(state="stale", reason="the upgrade of the workspace outdates it")
+            state = state._replace(state="outdated", reason="the workspace was upgraded")
         if state.table in leader_by_follower and comparison.is_outdated:
             reason = f"in one pass with {leader_by_follower[state.table]}"
             state = state._replace(state="running", reason=reason)

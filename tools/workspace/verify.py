@@ -157,7 +157,7 @@ def verify_packs(
         shards = "1 shard" if checked["shards"] == 1 else f"{checked['shards']:,} shards"
         echo(f"{title}: no errors found")
         echo(f"  the checksums of {checked['packs']:,} packs in {shards} match the index")
-        echo("  the plan matches the index and the tokens")
+        echo("  the pack order matches the index and the tokens")
         if checked["documents"]:
             echo(f"  {checked['documents']:,} packed documents are equal to their tokens")
         else:
@@ -269,7 +269,7 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
             sample = sample_plan(con, SAMPLE_SIZE, phase.packing.seed) if can_compare else []
     except duckdb.Error as error:  # DuckDB 2.0.1 raises this base class for a damaged footer.
         reason = " ".join(str(error).split())
-        yield f"{phase.table}: cannot read the plan or the tokens: {reason}"
+        yield f"{phase.table}: cannot read the pack order or the tokens: {reason}"
         return
 
     checked["documents"] += len(sample)

@@ -1,25 +1,13 @@
-# Images and their texts -> scores -> decisions -> documents -> tokens -> packs.
-#   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
-#   nextscale pack RECIPE       when you are satisfied with the selection
-
 dataset: images
 workspace: workspace/images        # All tables go here. s3://bucket/folder also works.
-
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
     kind: folder                   # Choose folder, webdataset, parquet, jsonl, csv or list.
     path: my/photos
-
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
-# overrides: overrides.csv         # Its lines `cat.jpg,keep` or `dog.jpg,drop` outrank all rules.
 
-encoder:                           # The model is a Hugging Face Hub id or a folder.
-  model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
-
-probe:
-  crop_bars: true                  # Remove the bars of letterboxed and padded images.
-  full_size: true                  # `detail` needs all pixels, and would decode them again.
-
+encoder: {model: google/siglip2-base-patch16-224}  # A folder, or a download of 1.5 GB.
+probe: {crop_bars: true, full_size: true}      # Removes black bars, and gives `detail` all pixels.
 scores:                            # Each group has its own table. Adding one recomputes no other.
   - name: heuristics               # This group needs no models, and scores every image.
     operators: [perceptual_hash, detail, compression, tones, clarity, borders, colour]
@@ -39,9 +27,7 @@ scores:                            # Each group has its own table. Adding one re
   #     - use: image_classifier    # Detects sexual content. Add `low` for suggestive images.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
-
-# Among duplicates, the most detailed image that passes the other rules stays.
-duplicates: {cropped: {}}          # Also finds exact and perceptual duplicates.
+duplicates: {cropped: {}}          # Of each group, the most detailed image that passes stays.
 
 decide:
   rules:                           # Rules apply in order. A new threshold reuses the scores.
@@ -62,38 +48,18 @@ decide:
     - {name: frame, keep: "border_fraction < 0.02 OR image_type != 'photo'"}
     - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored duplicates.
-    # - {name: similar, keep: "NOT semantic_duplicate"}  # SemDeDup. Add `semantic: {}` above.
-    # - {name: reused, keep: "perceptual_group_captions < 20"}  # Rejects "image removed".
     - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}
     - name: wrong_caption          # General captions and trigger words such as "ohwx" pass.
       keep: >-
         caption IS NULL OR length(caption) < 20 OR caption_generality > 0.72
         OR caption_similarity > $caption_threshold
-  # balance: {}                    # Caps the large topics, by as much as the source is skewed.
 
 captions:
   operator:
-    # `given` uses the source's captions. With `transformers` or `openai`, a model writes them.
-    engine: given
+    engine: given                  # With `transformers` or `openai`, a model writes captions.
     keep_given: true               # A model only writes missing captions. `false` replaces all.
   rules: [{name: bad_caption, keep: "len(checks) = 0"}]  # Rejects loops, file names and markup.
-
-# Images are stored and tokenized at this resolution: 64, 128, 256, 512 or 1024.
-documents: {level: 256}
+documents: {level: 256}            # The images' resolution: 64, 128, 256, 512 or 1024.
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {}
 pack: {packing: {tokens_per_pack: 20480}}
-
-# To train a tiny model on the packs, uncomment this section and run: nextscale train RECIPE
-# train:
-#   steps: 800
-#   epochs: 100                    # The run ends at `steps` or `epochs`, whichever comes first.
-#   optimizer: muon                # For a large model, use `adamw` and a lower learning rate.
-#   learning_rate: 8e-3
-#   warmup_steps: 30
-#   decay: cosine
-#   scale_alpha: 0                 # All image codes have the same weight in the loss.
-#   zero_stage: 0
-#   restrict_text_vocabulary: true # The model only has the text tokens that occur in the packs.
-#   model: {hidden_size: 64, intermediate_size: 128, num_layers: 2, num_heads: 2, num_kv_heads: 2,
-#           qk_norm: true, image_inputs: accumulated, head: codebook, init_std: 0.06}

@@ -1,24 +1,15 @@
-# Videos -> clips -> scores -> decisions -> frames -> interleaved documents -> tokens -> packs.
-#   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
-
 media: video
 dataset: videos
 workspace: workspace/videos        # All tables go here. s3://bucket/folder also works.
-
 sources:
   - name: mine                     # The name is part of every sample's id. Do not change it later.
     kind: folder                   # Choose folder, webdataset, parquet, jsonl, csv or list.
     path: my/videos
 
 clips:
-  shots:                           # Cut videos where the scene changes. `null` keeps them whole.
-    min_clip_s: 2                  # Shorter shots are left out.
-    max_clip_s: 10                 # Longer shots are split into equal clips.
-  probe: {crop_bars: true}         # Remove bars and blurred wings from all frames.
-
-encoder:                           # The model is a Hugging Face Hub id or a folder.
-  model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
-
+  shots: {min_clip_s: 2, max_clip_s: 10}       # Cuts at scene changes. `null` keeps videos whole.
+  probe: {crop_bars: true}         # Removes black bars and blurred sides from all frames.
+encoder: {model: google/siglip2-base-patch16-224}  # A folder, or a download of 1.5 GB.
 scores:
   - name: heuristics               # These operators share 4 decoded frames of each clip.
     operators: [clip_hash, tones, clarity, screen, logo, subtitles, moving_area, motion]
@@ -34,7 +25,6 @@ scores:
   #     - use: image_classifier    # Reports the highest score among all candidate frames.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
-
 duplicates:                        # Of each group, the best clip that passes the rules stays.
   exact: false                     # `perceptual` also finds the clips of equal files.
   perceptual: {radius: 8}
@@ -42,7 +32,6 @@ duplicates:                        # Of each group, the best clip that passes th
 
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
-    # - {name: length, keep: "duration_s BETWEEN 2 AND 20"}    # Use it with `shots: null`.
     - {name: small, keep: "least(width, height) >= 256"}
     - {name: ruined_tones, keep: "tonal_range >= 72 AND blown_fraction < 0.3"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
@@ -61,11 +50,9 @@ frames:                            # Motion decides which candidate frames stay.
   every_s: 0.5                     # Seconds between candidates.
   flow: {short_side: 128}          # A larger size finds smaller objects, and takes longer.
   rule: {min_cut_colours: 0.4}     # The clips are single shots, so a cut needs clear evidence.
-transitions:
+transitions:                       # The clip's caption, and the texts between its frames.
   operator:
-    # With `transformers` or `openai`, a model writes the missing captions. `none` keeps such clips
-    # without text, and `given` leaves them out.
-    engine: none
+    engine: none                   # With `transformers` or `openai`, a model writes captions.
     caption_prompt: caption_clip.txt
     between_frames: false          # `true` adds texts between the frames. Small models invent them.
   pool: {unit_rows: 16}
@@ -74,17 +61,3 @@ documents: {level: 256}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}
-
-# To train a tiny model on the packs, uncomment this section and run: nextscale train RECIPE
-# train:
-#   steps: 800
-#   epochs: 100                    # The run ends at `steps` or `epochs`, whichever comes first.
-#   optimizer: muon                # For a large model, use `adamw` and a lower learning rate.
-#   learning_rate: 8e-3
-#   warmup_steps: 30
-#   decay: cosine
-#   scale_alpha: 0                 # All image codes have the same weight in the loss.
-#   zero_stage: 0
-#   restrict_text_vocabulary: true # The model only has the text tokens that occur in the packs.
-#   model: {hidden_size: 64, intermediate_size: 128, num_layers: 2, num_heads: 2, num_kv_heads: 2,
-#           qk_norm: true, image_inputs: accumulated, head: codebook, init_std: 0.06}

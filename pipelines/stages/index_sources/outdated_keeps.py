@@ -21,7 +21,7 @@ from nextscale.pipelines.stages.index_sources.renamed_samples import read_rememb
 from nextscale.pipelines.stages.settings import IndexSettings
 
 OUTDATED_KEEP = (
-    "is ignored, because a takedown holds its file, and the override is older than one of them: "
+    "is ignored, because a takedown rejects its file, and the override is older than one of them: "
     "to admit the file, remove the override for one run, and add it again"
 )
 

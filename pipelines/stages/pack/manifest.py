@@ -118,7 +118,7 @@ class Manifest:
                 batch_blocks = [blocks[index][0] for index in batch]
                 tasks.append((self, epoch, path, batch_blocks, num_ranges))
 
-        progress = Progress(f"shuffle of {self.name}", len(tasks), "tasks")
+        progress = Progress(f"shuffle of {self.name}", len(tasks), "chunks")
         for error_message in parallel_map(_write_slices, tasks):
             if error_message:
                 raise ConfigError(error_message)

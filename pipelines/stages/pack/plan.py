@@ -160,7 +160,8 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         round(epoch.num_rows * count / epoch.num_tokens)
         for epoch, count in zip(first_epochs, num_tokens, strict=True)
     )
-    progress = Progress(f"plan of {phase.table}", expected_rows, "documents")
+    # A document has a position for each of its repeats and pieces.
+    progress = Progress(f"order of {phase.table}", expected_rows, "positions")
 
     # Blend the components, assign their rows to packs, and write the plan as it streams.
     packed = plan_windows(blend_components(), packing, budget)

@@ -257,7 +257,7 @@ def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool
         raise ConfigError(f"{component.name}: `hold_out` selects none of its documents: raise it")
     if not totals.num_repeats and has_exclude:
         raise ConfigError(
-            f"component {component.name}: no selected document remains after `exclude`: add "
+            f"component {component.name}: no document remains after `exclude`: add "
             "documents, or remove the component"
         )
     if not totals.num_repeats and has_where:

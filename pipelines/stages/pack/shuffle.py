@@ -298,7 +298,7 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     start = offsets[batch_row] + first_segment
     invalid = token_row[start + num_segments > offsets[batch_row + 1]]
     if len(invalid):
-        raise ValueError(f"row {invalid[0]} of a part lacks segments that the plan selects")
+        raise ValueError(f"row {invalid[0]} of a part lacks segments of the pack order")
 
     # Gather the selected segments into new lists, and choose each repeat's caption.
     new_offsets = np.cumsum([0, *num_segments])

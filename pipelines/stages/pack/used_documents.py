@@ -154,8 +154,8 @@ def _name_uncertain(con: duckdb.DuckDBPyConnection) -> None:
     ).fetchall()
     if rows:
         logger.warning(
-            f"  `exclude` holds {rows[0][2]:,} samples as `{Verdict.UNCERTAIN}`: add the override "
-            "`keep` for those that are other images"
+            f"  `exclude` leaves out {rows[0][2]:,} samples as `{Verdict.UNCERTAIN}`: add the "
+            "override `keep` for those that are other images"
         )
     for name, resembles, _ in rows:
         logger.warning(f"    {one_line(name)} resembles the used sample {resembles}")

@@ -124,7 +124,7 @@ class PackTable(PackPhase, Table):
         if prepared.earlier is not None:
             added = plan["num_packs"]
             total = prepared.earlier.num_rows
-            logger.info(f"  {self.table:<28} {count_of(added, 'packs')} added to {total:,}")
+            logger.info(f"  {self.table:<28} {count_of(added, 'packs')} added to its {total:,}")
         if metadata["num_displaced"]:
             logger.info(
                 f"  {self.table:<28} keeps {metadata['num_displaced']:,} samples that resampling "

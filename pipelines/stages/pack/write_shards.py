@@ -168,7 +168,7 @@ def _collect_packs(
 
     Raises ValueError if a pack is empty, or its positions have a gap.
     """
-    problem = f"the plan lacks a pack or a position in the packs {start} to {stop - 1}"
+    problem = f"the pack order lacks a pack or a position in the packs {start} to {stop - 1}"
     if rows is None:
         raise ValueError(problem)
 

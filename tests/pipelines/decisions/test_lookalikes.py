@@ -119,7 +119,7 @@ def test_only_a_keep_after_a_takedown_admits_what_it_holds():
     correction = "bright.png,keep,A better caption.\n"
     assert curate(correction) == {}
     assert "a takedown would stop" in command("forget", recipe, *FIRST, "--dry-run")
-    assert "holds `bright.png` of" in command("forget", recipe, *FIRST, "--with-copies")
+    assert "rejects `bright.png` of" in command("forget", recipe, *FIRST, "--with-copies")
     assert curate(correction) == {"bright.png": "uncertain_copy"}
     assert "remove the override" in command("curate", recipe)
     assert curate("") == {"bright.png": "uncertain_copy"}
@@ -159,7 +159,7 @@ def test_a_takedown_holds_an_uncertain_copy_and_does_not_delete_it():
     recipe = save_recipe("pool", overrides="overrides.csv", **PACKED)
     command("pack", recipe, "--tag", "v1")
     assert "pool/9.png" in command("forget", recipe, *FIRST, status=2)
-    assert "holds `9.png` of source `pool`" in command(
+    assert "rejects `9.png` of source `pool`" in command(
         "forget", recipe, *FIRST, "--with-copies", "--verify"
     )
     assert packed_numbers("pool-64") == {1, 2}

@@ -218,7 +218,7 @@ def test_a_mixture_trains_on_no_copy_of_a_validation_image(sections):
     assert packed_numbers("mix") == set(range(16)) - validation
 
     command("curate", "second.yaml")  # Neither run undoes what the other one needs.
-    assert "stale" not in command("status", "mix.yaml")
+    assert "outdated" not in command("status", "mix.yaml")
 
 
 def test_a_later_copy_joins_the_split_of_its_image_without_a_search_for_duplicates():
@@ -267,7 +267,7 @@ def test_drops_and_mixtures_hash_the_images_of_a_recipe_without_scores():
     second = save_recipe("second", scores=[], overrides="overrides.csv", **MOSAIC)
     command("curate", second)
     assert select(KEPT) == ["0.png"]
-    assert "stale" not in command("status", second)
+    assert "outdated" not in command("status", second)
     mixture = save_mixture("mix", [save_recipe("first", hold_out=0.4, **MOSAIC), second])
     save_images("second/more", range(4), "jpg", 80)
     command("pack", mixture)

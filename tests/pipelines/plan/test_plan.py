@@ -132,7 +132,7 @@ def test_ordinary_work_never_stops(project):
         assert project.count_read() == num_samples
 
     check(NUM_SAMPLES)
-    assert not re.search("stale|waiting|missing|plan:", command("status", project.recipe))
+    assert not re.search("outdated|waiting|missing|plan:", command("status", project.recipe))
     for path in Path("pool").iterdir():
         path.touch()
     check(NUM_SAMPLES)

@@ -133,7 +133,7 @@ def test_a_question_about_gpu_time_also_names_the_answers_that_it_confirms(
     assert not problem(with_source())
     message = problem(with_source(key_column="id"))
     assert "1:00:00 hours of GPU time" in message
-    assert "captions/photos would redo up to 5,000 of its 5,000 rows (5,000 requests)" in message
+    assert "photos would redo some or all of its 5,000 rows (at most 5,000 requests)" in message
 
 
 def test_the_gpu_time_of_stored_answers_is_not_repeated(recipe):

@@ -114,10 +114,10 @@ def test_an_image_that_arrives_after_its_conversation_is_read(num_early):
 
     for number in range(num_early, 2):
         save_image(f"pool/images/{number}.png", number)
-    assert "stale" in command("status", recipe)
+    assert "outdated" in command("status", recipe)
     command("curate", recipe)
     assert len(select(KEPT)) == 2
-    assert "stale" not in command("status", recipe)
+    assert "outdated" not in command("status", recipe)
 
 
 @pytest.mark.parametrize(
@@ -163,12 +163,12 @@ def test_a_named_file_that_is_replaced_or_deleted_is_noticed_but_a_touched_one_i
     recipe = save_recipe("pool", "jsonl", source, media="image")
     command("curate", recipe)
     hashes = select("SELECT key, sha256 FROM results")
-    assert "stale" not in command("status", recipe)
+    assert "outdated" not in command("status", recipe)
 
     save_image(Path("pool", names[0]), 9)
     os.utime(Path("pool", names[1]), (1, 1))
     Path("pool", names[2]).unlink()
-    assert "stale" in command("status", recipe)
+    assert "outdated" in command("status", recipe)
     command("curate", recipe)
     changed = set(select("SELECT key, sha256 FROM results")) - set(hashes)
     assert sorted((Path(key).name, value is None) for key, value in changed) == [
@@ -230,7 +230,7 @@ def test_a_named_video_that_is_replaced_is_noticed_but_a_touched_one_is_not_scor
     [(key, _)] = set(select("SELECT key, clarity FROM results")) - before
     assert key.startswith("0.mp4")
     assert select(NUM_SCORED) == [2 + 1]
-    assert "stale" not in command("status", recipe)
+    assert "outdated" not in command("status", recipe)
 
 
 def test_a_folder_in_a_tar_or_in_the_paths_of_a_table_defines_a_split():
@@ -270,8 +270,8 @@ def test_an_image_of_a_page_that_is_replaced_is_noticed_but_a_touched_one_is_not
 
     save_image("pool/images/0.png", 9, 80)
     os.utime("pool/images/1.png", (1, 1))
-    assert "stale" in command("status", recipe)
+    assert "outdated" in command("status", recipe)
     command("curate", recipe)
     assert set(select(hashes)) - before == {hash_file(Path("pool/images/0.png").read_bytes())}
     assert select(NUM_SCORED) == [num_scored * 4 // 3]
-    assert "stale" not in command("status", recipe)
+    assert "outdated" not in command("status", recipe)

@@ -59,5 +59,5 @@ def test_stats_and_the_report_show_why_a_source_is_cut(tmp_path, monkeypatch):
     [table] = re.findall(r'(?s)<table id="sources">.*?</table>', page)
     assert " ".join(unescape(re.sub("<.*?>", " ", table)).split()).startswith(
         "by source blogs news seen 4 6 rejected short 25.0% 1 0 "
-        "rejected by topic resampling 25.0% 1 50.0% 3 selected 50.0% 2 50.0% 3"
+        "rejected by topic resampling 25.0% 1 50.0% 3 remaining 50.0% 2 50.0% 3"
     )

@@ -180,8 +180,8 @@ def test_what_if_applies_caps_to_the_whole_dataset(large, first_run, balance):
     exact, estimated = (dataset_stats(recipe, ["early:"], exact) for exact in (True, False))
     assert "estimated from" in estimated
     # The estimate has the same numbers of selected samples as the exact computation.
-    [line] = [line.split() for line in exact.splitlines() if line.startswith("selected")]
-    assert re.search(rf"\nselected +~{line[1]} +~{line[2]} ", estimated)
+    [line] = [line.split() for line in exact.splitlines() if line.startswith("remaining")]
+    assert re.search(rf"\nremaining +~{line[1]} +~{line[2]} ", estimated)
 
 
 def test_a_grown_dataset_counts_only_new_parts_and_gets_exact_totals(large, tmp_path, monkeypatch):

@@ -399,10 +399,10 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     # The price of 36e6 per CPU hour is 10,000 per CPU second.
     assert cost == pytest.approx(cpu_s * 10_000, abs=0.01)
 
-    # A new rule makes the decisions stale, and the later tables wait for them.
+    # A new rule makes the decisions outdated, and the later tables wait for them.
     rule = json.dumps([{"name": "sharp", "keep": "clarity > 0.9"}])
     assert states(path, f"decide.rules={rule}")[-3:] == [
-        ["stale", "decisions/photos"],
+        ["outdated", "decisions/photos"],
         ["waiting", "captions/photos"],
         ["waiting", "documents/photos"],
     ]

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import shutil
 import tarfile
 from pathlib import Path
@@ -85,15 +86,17 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     assert check(recipe).listings[recipe.dataset]
 
 
-def uncomment_training(text):
-    before, key, section = text.partition("\n# train:")
-    return before + (key + section).replace("\n# ", "\n")
+def add_training(text):
+    """Append the section of the guide to which the messages refer."""
+    guide = (Path(__file__).parents[3] / "docs/guides/training.md").read_text(encoding="utf-8")
+    [section] = re.findall(r"(?ms)^```yaml\n(train:.*?)^```", guide)
+    return text + section
 
 
 @pytest.mark.parametrize("modality", all_modalities(), ids=lambda modality: modality.plural)
-def test_each_starter_has_a_valid_section_for_training(modality, tmp_path):
+def test_each_starter_takes_the_guides_section_for_training(modality, tmp_path):
     path = tmp_path / "starter.yaml"
-    path.write_text(uncomment_training(render_starter(modality, StarterOptions())))
+    path.write_text(add_training(render_starter(modality, StarterOptions())))
     section = config.read(path)["train"]
     # This raises ConfigError if the section is invalid.
     config.build(TrainConfig, section | {"packs": "packs", "output": "run"}, "train")
@@ -107,13 +110,13 @@ def test_the_printed_next_steps_lead_from_packing_to_the_export(tmp_path, monkey
     assert main(["pack", "texts.yaml", "decide.rules=[]"]) == 0
     assert "Next: nextscale train texts.yaml" in capsys.readouterr().err
 
-    # Training fails at first, because the `train` section is commented out.
+    # Training fails at first, because the starter has no `train` section.
     assert main(["train", "texts.yaml"]) != 0
-    assert "`train` section: uncomment" in capsys.readouterr().err
+    assert "`train` section: copy the one for a tiny model" in capsys.readouterr().err
 
     recipe = Path("texts.yaml")
-    recipe.write_text(uncomment_training(recipe.read_text()))
-    # The run must be longer than the starter's 30 warmup steps.
+    recipe.write_text(add_training(recipe.read_text()))
+    # The run must be longer than the guide's 30 warmup steps.
     assert main(["train", "texts.yaml", "train.steps=31"]) == 0
     assert "Next: nextscale model export" in capsys.readouterr().err
 

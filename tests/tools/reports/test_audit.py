@@ -85,7 +85,7 @@ def test_labels_lead_to_a_rule_that_drops_the_subset(
         curated.storage.remove("labels")  # Other tests share the workspace.
         stdout = capsys.readouterr().out
         assert "100.0%" in stdout
-        rule = {"name": "bad_subset", "keep": stdout.partition("This rule drops them: ")[2]}
+        rule = {"name": "bad_subset", "keep": stdout.partition("This rule rejects them: ")[2]}
         con.execute(f"CREATE TABLE t AS SELECT * FROM ({state.scores})")
         kept_formats = con.execute(f"SELECT DISTINCT format FROM t WHERE {rule['keep']}").fetchall()
         assert "PNG" not in {format_ for (format_,) in kept_formats}

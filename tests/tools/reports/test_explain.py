@@ -47,12 +47,21 @@ def test_explain_lists_the_tables_in_the_order_of_the_data_flow(
 
     values = [" ".join(line.split()) for line in lines]
     assert values[1].startswith("mixed: kept /")
-    assert "status selected" in values
+    assert "status kept" in values
     assert f"pack {pack}" in values
 
     # The id and a prefix of it find the same sample as the key.
     for name in (id_, id_[:16]):
         assert list(explain(storage, name, full=True)) == lines
+
+
+def test_explain_does_not_call_a_sample_kept_that_a_later_stage_has_lost(curated: Recipe) -> None:
+    with catalog.connect(curated.storage) as con:
+        [(id_,)] = con.sql(
+            "SELECT min(sample_id) FROM results JOIN decisions USING (sample_id) "
+            "WHERE decisions.status = 'kept' AND results.status <> 'kept'"
+        ).fetchall()
+    assert "status=kept until a later stage" in "\n".join(explain(curated.storage, id_))
 
 
 def test_explain_shows_failures_and_truncates_long_values(curated: Recipe) -> None:

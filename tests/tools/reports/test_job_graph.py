@@ -63,6 +63,20 @@ def test_a_later_group_of_a_shared_pass_is_charged_for_its_operator(recipe):
     assert ":Burn " in Path("workspace/report-photos.html").read_text()
 
 
+def test_progress_and_status_name_the_shared_pass_the_packs_and_the_changed_rules(recipe):
+    Path("photos/broken.png").write_bytes(b"no image")
+    save_image("photos/tiny.png", 9, caption="A tiny pattern.", side=16)
+    packing = ("tokenize={}", "pack={}")
+    printed = command("pack", recipe, *packing)
+    assert re.search(r"scores/photos/hashes +6 rows .* 1 failed, including \S+/slow\n", printed)
+    assert re.search(r"documents/photos +5 rows .*\)  1 not packed\n", printed)
+    assert re.search(r"order of packs/photos-64 +4 positions", printed)
+    assert re.search(r"done +packs/photos-64 +\d packs? ", command("status", recipe, *packing))
+
+    status = command("status", recipe, "decide.rules=[{name: wide, keep: width > 1}]")
+    assert re.search(r"outdated decisions/photos +the rules or the resampling have changed", status)
+
+
 def test_status_shows_a_running_table_once_and_advises_to_watch(recipe):
     storage = nextscale.load_recipe(recipe).storage
     with leases.hold(storage, "samples/photos", "key", lambda _: None, lambda: ""):

@@ -150,7 +150,7 @@ def test_the_report_lists_changed_rules_and_their_effect_in_order(curated: Recip
 
     # The steps follow the order of the rules. Two spaces end the first column of a line.
     names = [line.partition("  ")[0] for line in raw_lines]
-    order = ["rejected small", "rejected blurred", "rejected best", "rejected late", "selected"]
+    order = ["rejected small", "rejected blurred", "rejected best", "rejected late", "remaining"]
     assert [name for name in names if name in order] == order
 
 

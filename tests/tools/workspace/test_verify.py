@@ -249,8 +249,8 @@ DAMAGES = {
     remove_a_shard: "shard shard-000000.tar: missing",
     name_a_shard_outside_the_folder: r"shard \.\./\.\./_table.json: missing",
     damage_the_index: "metadata or index is damaged",
-    damage_the_plan: "packs/all: cannot read the plan or the tokens: .*part-000000.parquet",
-    remove_the_plan: "packs/all: cannot read the plan or the tokens: .*part-000000.parquet",
+    damage_the_plan: "packs/all: cannot read the pack order or the tokens: .*part-000000.parquet",
+    remove_the_plan: "packs/all: cannot read the pack order or the tokens: .*part-000000.parquet",
     remove_a_document_from_the_plan: "pack 0: the plan has .*, the index has .*",
     change_a_count_of_the_index: "pack 3: the plan has .*, the index has .*'loss': 1,",
     swap_packs_in_the_index: "pack 0: the plan has .*, the index has .*",
@@ -287,7 +287,7 @@ def test_intact_packs_pass(tmp_path: Path, token_table: Any, capsys: Any, mixed:
     assert capsys.readouterr().out.splitlines() == [
         "packs/all: no errors found",
         f"  the checksums of {record.num_rows} packs in 1 shard match the index",
-        "  the plan matches the index and the tokens",
+        "  the pack order matches the index and the tokens",
         f"  {num_documents} packed documents are equal to their tokens",
     ]
 

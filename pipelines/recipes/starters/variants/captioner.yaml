@@ -20,13 +20,11 @@ captions:
 
 transitions:
   operator:
-    # With `transformers` or `openai`, a model writes the missing captions. `none` keeps such clips
-    # without text, and `given` leaves them out.
     engine: transformers           # Takes seconds per clip on a CPU. Larger models write better.
     model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct  # Its 2 GB are downloaded once.
     caption_encoder:               # Drops the captions that do not fit the frames.
       model: google/siglip2-base-patch16-224
-    min_match: 0.06                # This is strict, as a small model often invents things.
+    min_match: 0.06                # Drops captions that do not fit, as small models invent things.
     caption_prompt: caption_clip.txt
     caption_frames: 1
     max_tokens: 120

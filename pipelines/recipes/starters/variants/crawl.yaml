@@ -58,7 +58,6 @@ decide:
     - {name: reused, keep: "perceptual_group_captions < 20"}   # Rejects a site's default image.
     - {name: duplicate, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored duplicates.
-    # - {name: similar, keep: "NOT semantic_duplicate"}  # SemDeDup. Add `semantic: {}` above.
     - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}
 
 captions:

@@ -14,5 +14,3 @@ transitions:
     base_url: http://localhost:8000/v1
     model: Qwen/Qwen3-VL-8B-Instruct
     caption_prompt: describe_clip.txt
-    caption_encoder:               # Finds the texts that do not fit their frames.
-      model: google/siglip2-base-patch16-224

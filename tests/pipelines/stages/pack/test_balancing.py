@@ -60,7 +60,7 @@ def test_packs_follow_when_balancing_is_removed_and_restored(make_recipe):
     # With balancing again, `status` shows that the packs must be updated.
     assert status(balanced_recipe)[-1].state != "done"
     run(balanced_recipe, "tokenize")
-    assert status(balanced_recipe)[-1].state == "stale"
+    assert status(balanced_recipe)[-1].state == "outdated"
     assert pack_and_count(balanced_recipe) == {"common": 8, "rare": 8}
     assert status(balanced_recipe)[-1].state == "done"
 

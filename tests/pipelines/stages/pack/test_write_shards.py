@@ -321,7 +321,7 @@ def test_a_plan_that_the_tokens_contradict_is_refused(local: Storage) -> None:
     local.remove(f"{job.folder}/_shuffle")
     rows[3]["num_segments"] = 99
     local.write_part(first_file, pa.Table.from_pylist(rows, schema=PLAN), PLAN, "row")
-    with pytest.raises(ValueError, match="lacks segments that the plan selects"):
+    with pytest.raises(ValueError, match="lacks segments of the pack order"):
         write_shards.write_shards(local, job)
 
 

@@ -156,7 +156,7 @@ def test_an_image_that_the_captioner_refuses_stays_with_the_caption_of_its_dupli
     ("captions", "options", "engine", "allows_no_text", "note"),
     [
         ([GIVEN] * 2, {}, "given", False, "2 of 2 images have a caption"),
-        ([GIVEN] * 20 + [None], {}, "given", False, "the others are left out"),
+        ([GIVEN] * 20 + [None], {}, "given", False, "the others get no document"),
         ([GIVEN, JUNK], {}, "transformers", False, "1 of 2 images have a caption (1 more with"),
         ([None], {}, "transformers", False, "0 of 1 images have a caption: a small local model"),
         ([None] * 4, {}, "given", True, "use --captions"),

@@ -157,7 +157,7 @@ def test_custom_scores_work_in_rules_gates_statistics_and_reports(
     (lab / "own_scores.py").write_text(f"{MODULE}\n# edited\n")
     assert main(["status", "recipe.yaml"]) == 2  # This process still has the old code.
     importlib.reload(sys.modules["own_scores"])
-    assert "stale    scores/p/custom" in output("status", "recipe.yaml")
+    assert "outdated scores/p/custom" in output("status", "recipe.yaml")
 
 
 # `ray job submit --runtime-env-json …` sets this value for its driver.

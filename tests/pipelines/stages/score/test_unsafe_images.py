@@ -72,6 +72,8 @@ def test_init_adds_the_rule_for_urls_and_pages(media, name, has_rule, monkeypatc
     assert (f"{MODEL}@{'a' * 40}" in path.read_text()) == has_rule
     [note] = [note for note in notes if "unsafe" in note]
     assert (note == init.NO_SAFETY) != has_rule
+    # Other recipes do not have these sections as comments either.
+    assert ("name: safety" in path.read_text()) == ("blocklist" in path.read_text()) == has_rule
 
 
 def test_only_offline_leaves_the_rule_out_if_the_model_is_not_available(monkeypatch):
