@@ -528,7 +528,7 @@ def pin_models(text: str) -> str:
         return f"{prefix}{find_checkpoint(model).identity}"
 
     try:
-        return re.sub(r'(?m)^( +model: |encoder: \{model: )([^"{\s][^}\s]*)', pin, text)
+        return re.sub(r'(?m)^( +model: | *\w*encoder: \{model: )([^"{\s][^}\s]*)', pin, text)
     except HubOfflineError:
         raise ConfigError(
             "Hugging Face is not reachable: try again, or add --offline to use the bundled models"

@@ -26,8 +26,7 @@ TEMPLATE = """\
 kind: mixture
 name: {name}
 workspace: {workspace}
-# The component that runs out first limits the packs: lower its `share`, or raise its `max_epochs`.
-components:                        # A `share` is a fraction of the tokens.
+components:  # The first that runs out limits the packs: lower its `share`, or raise `max_epochs`.
 {components}
 packing: {{tokens_per_pack: {tokens_per_pack}, seed: {seed}}}  # Another seed draws other documents.
 split_at_images: {split_at_images:<17} # Whether to split clips and pages that exceed a pack.

@@ -157,8 +157,6 @@ def _adapt_videos(text: str, options: StarterOptions) -> str:
     if options.server or options.has_captioner:
         variant = _variant("server" if options.server else "captioner")
         text = copy_entries(text, variant, "transitions.operator")
-    if options.has_encoder:  # The recipe's encoder is the default.
-        return remove_entries(text, "transitions.operator.caption_encoder")
     return text
 
 

@@ -431,15 +431,15 @@ def pack_section(
         summary.append(("lower bound of packs", f"{plan['lower_bound']:,}"))
 
     rejected = [f"{count:,} {reason}" for reason, count in sorted(plan.get("rejected", {}).items())]
-    summary.append(("rejected documents", ", ".join(rejected) or "none"))
-    for name, key in (("dropped captions", "dropped_captions"), ("split documents", "cut")):
+    summary.append(("documents that do not fit", ", ".join(rejected) or "none"))
+    for name, key in (("dropped prompts", "dropped_captions"), ("split documents", "cut")):
         if plan.get(key):
             summary.append((name, f"{plan[key]:,}"))
 
     components = plan.get("components", [])  # The components of the data mixture.
     if len(components) > 1:
         for component in components:
-            text = f"{component['share']:.2%} of the tokens, quota {component['quota']:.2%}"
+            text = f"{component['share']:.2%} of the tokens, asked for {component['quota']:.2%}"
             if component["left_out_documents"]:
                 text += f", {component['left_out_documents']:,} documents not used"
             summary.append((component["name"], text))

@@ -134,7 +134,7 @@ def test_each_component_gets_its_share_of_the_tokens(workspace):
         section = dict(pack_section(con, workspace, record).metadata)
     # The report shows a share of about 20% for the videos.
     assert section["video"].startswith("20.") or section["video"].startswith("19.")
-    assert "% of the tokens, quota 20.0" in section["video"]
+    assert "% of the tokens, asked for 20.0" in section["video"]
     assert read_packs(workspace, "all").lengths.num_tokens.tolist() == tokens.tolist()
 
 

@@ -22,9 +22,8 @@ transitions:
   operator:
     engine: transformers           # Takes seconds per clip on a CPU. Larger models write better.
     model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct  # Its 2 GB are downloaded once.
-    caption_encoder:               # Drops the captions that do not fit the frames.
-      model: google/siglip2-base-patch16-224
-    min_match: 0.06                # Drops captions that do not fit, as small models invent things.
+    caption_encoder: {model: google/siglip2-base-patch16-224}  # Drops captions that do not fit.
+    min_match: 0.06                # This is strict, as a small model often invents things.
     caption_prompt: caption_clip.txt
     caption_frames: 1
     max_tokens: 120
