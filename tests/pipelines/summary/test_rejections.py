@@ -109,7 +109,8 @@ def test_a_run_that_keeps_no_sample_fails_unless_this_is_allowed(
     # A run that keeps samples succeeds. It logs its totals, the rejections, and what is not packed.
     log_kept_samples(curated)
     assert exit_status(curated, allow_empty=False) == 0
-    totals_line, *rule_lines, not_packed_line, _ = capsys.readouterr().err.splitlines()
+    # Less than a fifth is not packed, so no advice follows.
+    totals_line, *rule_lines, not_packed_line = capsys.readouterr().err.splitlines()
     assert not_packed_line.endswith("not packed: documents:too_small_for_level")
     assert all(
         rule.split()[0] in ("rejected", "failed", "lost", "resampling") for rule in rule_lines
