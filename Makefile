@@ -148,7 +148,7 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -m benchmarks.training_work
 	rm -rf workspace/breadth && $(BIN)/python -m benchmarks.breadth workspace/breadth --scale 0.1
 
-bench-gpu: setup  ## time the networks, the paper's jobs, the trainer and the sampler on your GPU (10 minutes)
+bench-gpu: setup  ## time the networks, the paper's jobs, the trainer and the sampler on your GPU (11 minutes)
 	$(BIN)/python -m benchmarks.gpu $(PARTS)
 
 quality: setup  ## compare the starters' decisions with labels: make quality CHECKOUTS=FOLDER

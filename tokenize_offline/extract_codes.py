@@ -1,9 +1,10 @@
 """The operator that converts documents to tokens: images to codes, text to ids.
 
 `ExtractCodes.preprocess` tokenizes the texts, decodes the images and draws their noise on a CPU.
-`ExtractCodes.infer` then encodes the images in batches that are padded to a fixed size. To keep the
-padding small, the GPU stage receives many units at once (``gpu_batch_rows``), and groups their
-images by schedule. The quantizer takes all schedules together.
+`ExtractCodes.infer` then encodes the images, each alone or in batches that are padded to a fixed
+size. To keep the GPU busy and the padding small, the GPU stage receives many units at once
+(``gpu_batch_rows``), and groups their images by schedule. The quantizer takes all schedules
+together.
 """
 
 from collections import defaultdict

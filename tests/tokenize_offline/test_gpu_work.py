@@ -1,6 +1,6 @@
 """What the extraction of codes asks of a GPU: padding, waits of the host, and estimated time.
 
-`pytest -s` prints the numbers of benchmarks/training.md.
+`pytest -s` prints the estimates.
 """
 
 from dataclasses import dataclass

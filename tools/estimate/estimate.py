@@ -45,6 +45,7 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, require_pools, run_dag, select_steps
 from nextscale.pipelines.stages.context import Run
 from nextscale.pipelines.stages.pack.spec import PackPhase
+from nextscale.tokenize_offline.tokenizers.latent import H200_IMAGES_PER_S
 from nextscale.tools.estimate import at_scale
 from nextscale.tools.estimate.sample import (
     MIN_GROUPS,
@@ -68,7 +69,9 @@ SLOW_ROWS = 64  # The default size if tokenizing one row takes seconds.
 BATCHES = 8  # Each phase divides the sample into at least this many batches.
 MIN_BATCHES_PER_WORKER = 4
 VLLM_SLOTS = 256  # An engine is assumed to work on at most this many requests at once.
-GPU_ROWS_PER_S = 1_000  # Without a GPU to measure, the cores per GPU refer to this round speed.
+# Without a GPU to measure, the cores per GPU refer to this speed. It is about that at which an H200
+# encodes images of level 256, or scores them with 16 cores (benchmarks/gpu/README.md).
+GPU_ROWS_PER_S = 1_000
 Units = tuple[tuple[float, str], ...]
 """The size and the suffix of each unit of measurement, the largest first."""
 
@@ -155,6 +158,8 @@ def measure_recipe(
             f"without a GPU, tokenizing takes {format_range(cpu_s / cores, TIME)} on {cores} "
             "cores. `curate` and `export` do not need it"
         )
+        if rate := H200_IMAGES_PER_S.get(recipe.level or 0):
+            notes.append(f"with the default tokenizer, an H200 encodes {rate} images per second")
     return phases, notes
 
 
