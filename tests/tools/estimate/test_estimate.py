@@ -29,6 +29,7 @@ from nextscale.tools.estimate.estimate import (
     _measure_rows,
     _round,
     estimate,
+    measure_recipe,
     scale_table,
     value_range,
 )
@@ -165,6 +166,29 @@ def test_score_groups_are_measured_in_one_pass_that_includes_host_time(
     [note] = [note for note in notes if "cores per GPU" in note]
     # Without a GPU, the note assumes `GPU_ROWS_PER_S`, which is 1000.
     assert f"about {math.ceil(1000 * first_group.host_s[0] / first_group.rows[0]):,} cores" in note
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("level", "expected"), [(256, ["890 images per second"]), (64, [])])
+def test_a_slow_tokenizer_gets_the_speed_that_a_gpu_has_at_its_level(
+    photos, tmp_path, tokenizer, monkeypatch, level, expected
+):
+    monkeypatch.setattr(session, "MIN_SECONDS", math.inf)
+    monkeypatch.setattr("nextscale.tools.estimate.estimate._tokenizes_slowly", lambda *_: True)
+    tree = {
+        "dataset": "photos",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [{"name": "photos", "kind": "folder", "path": str(photos)}],
+        "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+        "documents": {"level": level, "allow_no_text": True},
+        "tokenizer": tokenizer,
+        "tokenize": {},
+    }
+
+    _, notes = measure_recipe(build_recipe(tree), 8, 0, None, 1)
+
+    assert any(note.startswith("without a GPU, tokenizing takes") for note in notes)
+    assert [note.split("encodes ")[1] for note in notes if "H200" in note] == expected
 
 
 @pytest.mark.nightly
