@@ -185,7 +185,7 @@ def test_a_slow_tokenizer_gets_the_speed_that_a_gpu_has_at_its_level(
         "tokenize": {},
     }
 
-    _, notes = measure_recipe(build_recipe(tree), 8, 0, None, 1)
+    _, notes = measure_recipe(build_recipe(tree), 20, 0, None, 1)
 
     assert any(note.startswith("without a GPU, tokenizing takes") for note in notes)
     assert [note.split("encodes ")[1] for note in notes if "H200" in note] == expected
