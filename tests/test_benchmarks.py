@@ -208,9 +208,18 @@ CASES = {
         r"good images lost \| \d of 2 (?s:.*)swapped captions rejected \| \d of 2 ",
         needs=("siglip2",),
     ),
+    "quality-neighbours": Case(
+        "quality <checkouts> work --only neighbours",
+        r"DIS: nearly equal neighbours, motion alone \| ([1-4]) of \1 (?s:.*)RAFT: subjects",
+    ),
     "quality-tones": Case(
         "quality <checkouts> work --only tones",
         r"planted damage that stays \| 0 of 6 (?s:.*)`night` lost as `ruined_tones` \| 0 of 1 ",
+        needs=("siglip2",),
+    ),
+    "quality-veils": Case(
+        "quality <checkouts> work --only veils",
+        r"`misty` rejected for its tones \| 0 of 1 (?s:.*)`tonal_range` below 140 \| 0 of 1 ",
         needs=("siglip2",),
     ),
     "quality-videos": Case(
@@ -432,8 +441,10 @@ LABELS = {
     ],
     "events": ["a/first,HEAD,bunny.mp4,test,event,0,3,0,1,2,3,a rabbit leaves its burrow"],
     "cameras": ["a/first,HEAD,bunny.mp4,test,subject_resting,1,0,2,a rabbit leaves its burrow"],
+    "neighbours": ["a/first,HEAD,bunny.mp4,test,0,2,1,0.5 1.5,AA"],
     "tones": ["a/first,HEAD,flower.jpg,test,night"],
-    "videos": ["a/first,HEAD,bunny.mp4,test,0,3,good,"],
+    "veils": ["a/first,HEAD,china.jpg,test,misty"],
+    "videos": ["a/first,HEAD,test/bunny.mp4,test,0,3,good,"],
 }
 OASIS_COMMITS = {"bkurdi/shiny-server": "1a3bcad", "aenneb/OASIS-beauty": "3751d2a"}
 
@@ -461,6 +472,8 @@ def checkouts(jpegs: Path, folder: Path) -> Path:
     ratings = [f"{item},Object,{item}" for item in range(1, 5)]
     (clone / "means_per_image.csv").write_text("\n".join(["item,Category,beauty_mean", *ratings]))
     write_bunny(clone / "bunny.mp4")
+    (clone / "test").mkdir()
+    shutil.copy(clone / "bunny.mp4", clone / "test")
 
     git = ["git", "-C", clone, "-c", "user.name=test", "-c", "user.email=test@example.org"]
     commands = [["init"], ["add", "."], ["commit", "--no-gpg-sign", "--message", "Add files"]]
@@ -540,6 +553,6 @@ def test_pages_only_cite_benchmarks_that_exist() -> None:
     results = "\n".join(page.read_text(encoding="utf-8") for page in result_pages)
     cited.update(re.findall(r"^`(\w+)", results, re.MULTILINE))
     cited.update(re.findall(r"(?<= )`([a-z_]+) (?:[a-z]+ )?[A-Z\d]", results))
-    programs_and_operators = {"make", "pytest", "signature"}
+    programs = {"make", "pytest"}
 
-    assert cited - list_benchmarks() == programs_and_operators
+    assert cited - list_benchmarks() == programs

@@ -97,7 +97,12 @@ def swap_instructions(edits: list[dict[str, str]]) -> list[dict[str, str]]:
     rng = np.random.default_rng(0)
     swapped = []
     for edit in edits[::2]:
-        others = [other for other in edits if other["input"] != edit["input"]]
+        # An equal instruction would give a good edit, and a duplicate of the original.
+        others = [
+            other
+            for other in edits
+            if other["input"] != edit["input"] and other["instruction"] != edit["instruction"]
+        ]
         instruction = others[rng.integers(len(others))]["instruction"]
         swapped.append(edit | {"instruction": instruction, "label": "swapped"})
     return swapped

@@ -1,10 +1,10 @@
 """Count the nearly equal neighbours among the kept frames of the clips in neighbours.csv.
 
 The labels are model-labelled. `views` has a letter for the candidate at each of `times_s`. Two
-frames with the same letter are nearly equal, and a frame with another letter is new. `before_dis`
-and `before_raft` have the letters of the frames that version 12 of `FrameSelection` kept.
+frames with the same letter are nearly equal, and a frame with another letter is new.
 
-The frames are selected as in the starter, but no rule rejects a clip.
+The frames are selected as in the starter, but no rule rejects a clip. The baseline selects them by
+motion alone.
 """
 
 from itertools import pairwise
@@ -19,7 +19,8 @@ from benchmarks.quality.events import read_outcomes, write_spans
 from benchmarks.quality.results import Result, count
 
 LABELS = Path(__file__).with_suffix(".csv")
-LEVEL = 256  # The level at which `min_change` was tuned.
+LEVEL = 256  # The level at which `min_new_content` was tuned.
+MOTION_ALONE = {"frames.min_new_content": 0}
 
 
 def measure(checkouts: Path, work: Path, split: str) -> list[Result]:
@@ -35,15 +36,22 @@ def measure(checkouts: Path, work: Path, split: str) -> list[Result]:
     results = []
     for flow, dis_first in (("DIS", True), ("RAFT", False)):
         changes = {"sources": [source], "frames.dis_first": dis_first, "documents.level": LEVEL}
-        dataset = nextscale.open(recipe, ONLY_FRAMES | changes)
-        dataset.curate()
-        results += compare(flow, labels.join(read_outcomes(dataset)))
+        clips = labels.join(select_frames(recipe, changes))
+        baseline = labels.join(select_frames(recipe, changes | MOTION_ALONE))
+        results += compare(flow, clips, baseline)
     return results
 
 
-def compare(flow: str, clips: pd.DataFrame) -> list[Result]:
+def select_frames(recipe: Path, changes: dict[str, object]) -> pd.DataFrame:
+    """Run a changed recipe without its rules, and return the times of each clip's frames."""
+    dataset = nextscale.open(recipe, ONLY_FRAMES | changes)
+    dataset.curate()
+    return read_outcomes(dataset)
+
+
+def compare(flow: str, clips: pd.DataFrame, baseline: pd.DataFrame) -> list[Result]:
     """Return the rows of the table for one method of optical flow."""
-    before = list(clips[f"before_{flow.lower()}"])
+    before = [label_kept_frames(clip) for _, clip in baseline.iterrows()]
     after = [label_kept_frames(clip) for _, clip in clips.iterrows()]
     lost = [
         (max(count_new(old) - count_new(new), 0), count_new(old))
@@ -51,7 +59,7 @@ def compare(flow: str, clips: pd.DataFrame) -> list[Result]:
     ]
     has_document = clips.has_document[clips.has_subject == 1]
     return [
-        Result(f"{flow}: nearly equal neighbours, before", list(map(count_equal, before))),
+        Result(f"{flow}: nearly equal neighbours, motion alone", list(map(count_equal, before))),
         Result(f"{flow}: nearly equal neighbours", list(map(count_equal, after)), "a third"),
         Result(f"{flow}: new frames that are lost", lost, "at most 10%"),
         count(f"{flow}: subjects with a document", has_document, "at least 95%"),

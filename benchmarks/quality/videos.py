@@ -82,7 +82,9 @@ def measure(checkouts: Path, work: Path, split: str, *, captions: bool | None) -
     videos = copy_videos(checkouts, work / "videos", split)
     recipe = work / "videos.yaml"
     recipe.unlink(missing_ok=True)
-    dataset = nextscale.init("videos", str(work / "videos"), output=recipe, captions=captions)
+    nextscale.init("videos", str(work / "videos"), output=recipe, captions=captions)
+    # Some repositories keep their videos in a folder `test`, which is not a split of this dataset.
+    dataset = nextscale.open(recipe, {"sources.videos.split": "all"})
     dataset.curate()
     read_outcomes(dataset, videos)
     return compare(list(videos.values()))
