@@ -130,7 +130,8 @@ class ExtractCodes(Operator):
     # always uses fp32.
     precision: Literal["auto", "fp32", "bf16"] = "auto"
     # Images per forward pass. If null, a CPU uses 1. A GPU then uses 8 up to resolution 256, 2 at
-    # resolution 512, and 1 at resolution 1024.
+    # resolution 512, and 1 at resolution 1024. In bf16, the default tokenizer encodes each image
+    # alone, and this number only limits how many wait on the GPU.
     batch_rows: int | None = None
     device: str = "auto"  # Device of the encoder: cpu, cuda, cuda:N, or auto to prefer a GPU.
 

@@ -11,7 +11,8 @@ each run, which is not repeated. An interrupted run resumes.
 - For the same reason, the driver's time for crops is from a run with many small tasks.
 
 With only one size, the start of a run counts as work on its rows, so the plan is too high. CPU
-times cover all processes, including Ray's. The speeds of a GPU are assumptions.
+times cover all processes, including Ray's. The speeds of the networks are an H200's, and that of
+the server is an assumption.
 """
 
 import argparse
@@ -29,6 +30,7 @@ import numpy as np
 from benchmarks.web_scale.measure import OTHER
 from benchmarks.web_scale.stubs import TASK_FACTOR
 from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
+from nextscale.tokenize_offline.tokenizers.latent import H200_IMAGES_PER_S
 
 CORES = 1000
 GPU_COUNTS = (8, 64)
@@ -37,13 +39,10 @@ KEPT_IMAGES = 0.7e9
 CLIPS = 36e6
 SCORED_CLIPS = 0.25 * CLIPS  # The paper's thresholds for the given scores leave a quarter.
 KEPT_CLIPS = 5.3e6  # Paper, 5.4.
-# These are assumptions for an H100. The tokenizer's seconds at level 256 are estimated from its
-# operations (tests/tokenize_offline/test_gpu_work.py), and so are those to launch them.
-ENCODER_S = 1 / 5000  # SigLIP 2 base, for an image or a text.
-RAFT_S = {128: 0.5e-3, 256: 2e-3}  # For a pair of frames, by their short side.
-TOKENIZER_S = 1.3e-3
-TOKENIZER_LAUNCH_S = 0.24e-3
-ANSWER_S = 0.1  # Qwen3-VL-8B writes 3,000 tokens per second, and 300 for each answer.
+# These are the speeds of an H200 (../gpu/README.md).
+ENCODER_S = 1 / 9300  # SigLIP 2 base for an image. A text has fewer tokens, but counts the same.
+RAFT_S = {128: 1 / 2150, 256: 1 / 380}  # For a pair of frames, by their short side.
+ANSWER_S = 0.1  # We assume that Qwen3-VL-8B writes 3,000 tokens per second, and 300 for an answer.
 CLIP_CANDIDATES = 7  # A clip has a candidate every 2 s.
 
 PHASES = ("samples", "scores", "frames", "captions", "documents", "tokens")
@@ -141,7 +140,11 @@ def plan_images(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, 
     """Extrapolate a step to `IMAGES`."""
     num_rows = KEPT_IMAGES if name in KEPT_STEPS else IMAGES
     runs = web if name in PIXEL_STEPS else tiny
-    gpu_s = {"scores": ENCODER_S, "captions": ANSWER_S + 3 * ENCODER_S, "tokens": TOKENIZER_S}
+    gpu_s = {
+        "scores": ENCODER_S,
+        "captions": ANSWER_S + 3 * ENCODER_S,
+        "tokens": 1 / H200_IMAGES_PER_S[256],
+    }
     cpu_s = GROWTH.get(name, 1) * per_row(runs, name, "cpu_s")
     if name == "cropped":
         cpu_s += time_search()
@@ -150,11 +153,10 @@ def plan_images(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, 
         row_driver_s = driver_s["gpu" if name in gpu_s else "ray"]
     elif name == "cropped":
         row_driver_s = driver_s["cropped"]
-    launch_s = TOKENIZER_LAUNCH_S if name == "tokens" else 0
     row = Step(
         cpu_s=cpu_s,
         driver_s=row_driver_s,
-        feeding_s=per_row(web, name, "device_s") + launch_s,
+        feeding_s=per_row(web, name, "device_s"),
         gpu_s=gpu_s.get(name, 0),
         requests=per_row(tiny, name, "requests") + per_row(web, name, "source_requests"),
         size_bytes=per_row(web if name == "packs" else runs, name, "bytes"),
@@ -163,20 +165,19 @@ def plan_images(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, 
 
 
 def plan_clips(name: str, clips: list[Run], driver_s: dict[str, float]) -> Step:
-    """Extrapolate a step to `CLIPS`. Their frames have the level 512, with 4 times the pixels."""
+    """Extrapolate a step to `CLIPS`. Their frames have the level 512."""
     funnel = clips[-1]["funnel"]
     num_frames = funnel["frames clips-512"] / funnel["kept"]
     gpu_s = {
         "scores": 4 * (RAFT_S[256] + ENCODER_S),
         "frames": 2 * CLIP_CANDIDATES * RAFT_S[128],
         "captions": clips[-1]["answers"] * (ANSWER_S + 4 * ENCODER_S),
-        "tokens": num_frames * 4 * TOKENIZER_S,
+        "tokens": num_frames / H200_IMAGES_PER_S[512],
     }
-    launch_s = num_frames * 4 * TOKENIZER_LAUNCH_S if name == "tokens" else 0
     row = Step(
         cpu_s=per_row(clips, name, "cpu_s"),
         driver_s=driver_s["clips" if name in gpu_s else "ray"],
-        feeding_s=per_row(clips, name, "device_s") + launch_s,
+        feeding_s=per_row(clips, name, "device_s"),
         gpu_s=gpu_s.get(name, 0),
         requests=per_row(clips, name, "requests") + per_row(clips, name, "source_requests"),
         size_bytes=per_row(clips, name, "bytes"),

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 DEFAULT_MODEL = "stabilityai/sd-vae-ft-mse"
 DEFAULT_COMMIT = "31f26fdeee1355a5c34592e401dd41e45d25a493"  # The bundled calibrations need it.
-CPU_SECONDS_PER_IMAGE = 2.3  # Measured at level 256 (benchmarks/training.md).
+CPU_SECONDS_PER_IMAGE = 1.6  # Measured at level 256 (benchmarks/training.md).
 H200_IMAGES_PER_S = {256: 890, 512: 240, 1024: 69}  # By level (benchmarks/gpu/README.md).
 
 

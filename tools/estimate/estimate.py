@@ -69,8 +69,8 @@ SLOW_ROWS = 64  # The default size if tokenizing one row takes seconds.
 BATCHES = 8  # Each phase divides the sample into at least this many batches.
 MIN_BATCHES_PER_WORKER = 4
 VLLM_SLOTS = 256  # An engine is assumed to work on at most this many requests at once.
-# Without a GPU to measure, the cores per GPU refer to this speed. It is about that at which an H200
-# encodes images of level 256, or scores them with 16 cores (benchmarks/gpu/README.md).
+# Without a GPU to measure, the cores per GPU refer to an H200's speed for codes. Other networks
+# differ too much, so they refer to this round speed.
 GPU_ROWS_PER_S = 1_000
 Units = tuple[tuple[float, str], ...]
 """The size and the suffix of each unit of measurement, the largest first."""
@@ -223,7 +223,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         if Tables.PACKS.includes(phase.table)
     ]
     for phase in phases:
-        notes += _describe_workers(phase)
+        notes += _describe_workers(phase, recipe.level)
     needs_all_rows = recipe.duplicates or any(rule.top for rule in recipe.decide.rules)
     if sample.fraction < 1 and needs_all_rows:
         notes.append("quantiles and duplicates were computed within the sample")
@@ -232,7 +232,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     return phases, notes
 
 
-def _describe_workers(phase: PhaseEstimate) -> Iterator[str]:
+def _describe_workers(phase: PhaseEstimate, level: int | None) -> Iterator[str]:
     """Yield notes on what a phase's time includes, and on the cores that its GPUs need."""
     if phase.followers:
         yield f"the time of {phase.table} includes {', '.join(phase.followers)}, in the same pass"
@@ -246,10 +246,13 @@ def _describe_workers(phase: PhaseEstimate) -> Iterator[str]:
         cores = math.ceil(phase.cpu_s[0] / phase.gpu_s[0])
         yield f"{phase.table} needs about {cores:,} CPU cores per GPU, or the GPUs wait"
     elif phase.host_s[0]:
-        cores = math.ceil(GPU_ROWS_PER_S * phase.host_s[0] / phase.rows[0])
+        is_tokenizing = parse_table(phase.table).kind in TOKENIZING
+        rate = H200_IMAGES_PER_S.get(level or 0) if is_tokenizing else None
+        rate = rate or GPU_ROWS_PER_S
+        cores = math.ceil(rate * phase.host_s[0] / phase.rows[0])
         yield (
             f"with GPUs, {phase.table} would still need {format_range(phase.host_s, TIME)} of CPU "
-            f"time: about {cores:,} cores per GPU that computes {GPU_ROWS_PER_S:,} rows per second"
+            f"time: about {cores:,} cores per GPU that computes {rate:,} rows per second"
         )
 
 

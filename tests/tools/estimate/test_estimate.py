@@ -169,9 +169,11 @@ def test_score_groups_are_measured_in_one_pass_that_includes_host_time(
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("level", "expected"), [(256, ["890 images per second"]), (64, [])])
+@pytest.mark.parametrize(
+    ("level", "expected", "rate"), [(256, ["890 images per second"], "890"), (64, [], "1,000")]
+)
 def test_a_slow_tokenizer_gets_the_speed_that_a_gpu_has_at_its_level(
-    photos, tmp_path, tokenizer, monkeypatch, level, expected
+    photos, tmp_path, tokenizer, monkeypatch, level, expected, rate
 ):
     monkeypatch.setattr(session, "MIN_SECONDS", math.inf)
     monkeypatch.setattr("nextscale.tools.estimate.estimate._tokenizes_slowly", lambda *_: True)
@@ -189,6 +191,8 @@ def test_a_slow_tokenizer_gets_the_speed_that_a_gpu_has_at_its_level(
 
     assert any(note.startswith("without a GPU, tokenizing takes") for note in notes)
     assert [note.split("encodes ")[1] for note in notes if "H200" in note] == expected
+    [note] = [note for note in notes if note.startswith("with GPUs, tokens/")]
+    assert note.endswith(f"per GPU that computes {rate} rows per second")
 
 
 @pytest.mark.nightly
