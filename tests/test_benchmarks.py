@@ -555,6 +555,6 @@ def test_pages_only_cite_benchmarks_that_exist() -> None:
     results = "\n".join(page.read_text(encoding="utf-8") for page in result_pages)
     cited.update(re.findall(r"^`(\w+)", results, re.MULTILINE))
     cited.update(re.findall(r"(?<= )`([a-z_]+) (?:[a-z]+ )?[A-Z\d]", results))
-    programs = {"make", "pytest"}
+    programs = {"make"}
 
     assert cited - list_benchmarks() == programs
