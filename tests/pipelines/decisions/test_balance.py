@@ -307,7 +307,7 @@ def test_the_summary_states_the_largest_share_before_and_after(tmp_path, monkeyp
     topics = ["cat"] * 30 + ["dog", "bus", "sea", "pie"] * 5
     kept, lines = curate_topics(topics)
     assert kept == Counter(topics) - Counter(cat=25)
-    line = "drops 50.0% of the samples that pass the rules. The largest topic has 60.0% before "
+    line = "rejects 50.0% of the samples that pass the rules. The largest topic has 60.0% before "
     assert f"{line}(cat), and 20.0% after (cat)" in lines[0]
     assert "warning" not in "".join(lines)
 
