@@ -65,7 +65,8 @@ def measure(name: str) -> Iterator[None]:
 
 
 def look(recipe: Recipe) -> None:
-    recipe, storage = replace(recipe, tokenize=None, pack=None), recipe.storage
+    storage = recipe.storage
+    recipe = replace(recipe, tokenize=None, pack=None)
     storage.remove("summaries")
     storage.remove("outcomes")
     with measure("outcomes and subset, at the end of a run"):
