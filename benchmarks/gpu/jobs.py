@@ -46,7 +46,7 @@ class Sample(NamedTuple):
 def measure_images(setup: Setup) -> None:
     """Score web images, and take a part of them to packs of level 256."""
     folder = setup.folder / "images"
-    num_images = setup.choose(16_000, tiny=8)
+    num_images = setup.scale * setup.choose(16_000, tiny=8)
     write_tars(folder / "data", num_images, short_sides=(384, 512))
     recipe = _read_recipe(setup, "images", folder)
     recipe["documents"]["level"] = setup.choose(256, tiny=64)
@@ -65,7 +65,8 @@ def measure_images(setup: Setup) -> None:
 def measure_large_images(setup: Setup) -> None:
     """Take images to packs at the recipe's own level of 1024."""
     folder = setup.folder / "large_images"
-    write_tars(folder / "data", setup.choose(800, tiny=4), short_sides=(1100, 1400))
+    num_images = setup.scale * setup.choose(800, tiny=4)
+    write_tars(folder / "data", num_images, short_sides=(1100, 1400))
     recipe = _read_recipe(setup, "images", folder)
     recipe["documents"]["level"] = setup.choose(1024, tiny=64)
     _pack(recipe, folder, "large images", setup.overrides)
@@ -73,7 +74,7 @@ def measure_large_images(setup: Setup) -> None:
 
 def measure_clips(setup: Setup) -> None:
     folder = setup.folder / "clips"
-    write_clips(folder / "data", setup.choose(64, tiny=1))
+    write_clips(folder / "data", setup.scale * setup.choose(64, tiny=1))
     recipe = _read_recipe(setup, "videos", folder)
     recipe["sources"] = [{"name": "clips", "kind": "folder", "path": str(folder / "data")}]
     del recipe["clips"]["given"]

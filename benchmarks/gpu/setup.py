@@ -23,6 +23,7 @@ class Setup:
 
     folder: Path  # It is temporary, and has the results of `prepare`.
     is_tiny: bool
+    scale: int  # The jobs have this many times their usual rows.
     overrides: tuple[str, ...]  # Changes of the jobs' recipes, as KEY=VALUE.
 
     @property
