@@ -15,7 +15,7 @@ import os
 
 import lazy_loader
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 # After `make setup`, Python finds the package through a link in .venv that editors need.
 # Tracebacks, messages and Ray's upload of the code should use the real folder.

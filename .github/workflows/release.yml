@@ -1,4 +1,4 @@
-# A tag such as v0.4.0 publishes the wheel as a release, and the image in GitHub's registry.
+# A tag such as v0.5.0 publishes the wheel as a release, and the image in GitHub's registry.
 name: Release
 
 on:

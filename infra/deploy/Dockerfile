@@ -1,6 +1,6 @@
 # The image of every node of a Ray cluster, and its variant for `engine: vllm`:
-#   docker build -f infra/deploy/Dockerfile -t nextscale:0.4.0 .
-#   docker build -f infra/deploy/Dockerfile -t nextscale:0.4.0-vllm --build-arg VARIANT=vllm .
+#   docker build -f infra/deploy/Dockerfile -t nextscale:0.5.0 .
+#   docker build -f infra/deploy/Dockerfile -t nextscale:0.5.0-vllm --build-arg VARIANT=vllm .
 FROM python:3.14-slim AS build
 
 WORKDIR /source

@@ -14,7 +14,7 @@
         securityContext: {fsGroup: 1000}
         containers:
           - name: ray-worker
-            image: nextscale:0.4.0
+            image: nextscale:0.5.0
             securityContext:
               runAsNonRoot: true
               allowPrivilegeEscalation: false

@@ -16,7 +16,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: ray-job-submitter
-          image: nextscale:0.4.0
+          image: nextscale:0.5.0
           securityContext: &restricted
             runAsNonRoot: true
             allowPrivilegeEscalation: false
@@ -35,7 +35,7 @@ spec:
           securityContext: {fsGroup: 1000}
           containers:
             - name: ray-head
-              image: nextscale:0.4.0
+              image: nextscale:0.5.0
               securityContext: *restricted
               envFrom: [{secretRef: {name: nextscale-s3}}]
               resources: {requests: {cpu: "4", memory: 16Gi}, limits: {memory: 16Gi}}
@@ -62,7 +62,7 @@ spec:
                     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
             containers:
               - name: ray-worker
-                image: nextscale:0.4.0
+                image: nextscale:0.5.0
                 securityContext: *restricted
                 envFrom: [{secretRef: {name: nextscale-s3}}]
                 resources: {requests: {cpu: "32", memory: 128Gi}, limits: {memory: 128Gi}}
