@@ -127,7 +127,7 @@ class ExtractCodes(Operator):
     # count towards the loss (paper, section 3.2.4).
     chat: bool = False
     # Precision of the image encoder. `auto` uses bf16 on a GPU and fp32 on a CPU. The quantizer
-    # always uses fp32.
+    # uses at least fp32.
     precision: Literal["auto", "fp32", "bf16"] = "auto"
     # Images per forward pass. If null, a CPU uses 1. A GPU then uses 8 up to resolution 256, 2 at
     # resolution 512, and 1 at resolution 1024. In bf16, the default tokenizer encodes each image

@@ -30,6 +30,7 @@ from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.waiting import announce_if_slow
+from nextscale.infra.wording import count_of
 from nextscale.operators.models.fixed_batches import (
     Inputs,
     Network,
@@ -231,7 +232,7 @@ class ImageFeatures(Operator):
         with suppress(OSError):
             return np.load(io.BytesIO(cache.read(file)))
 
-        with announce_if_slow(f"  encoding {len(prompts):,} prompts, only this once"):
+        with announce_if_slow(f"  encoding {count_of(len(prompts), 'prompts')}, only this once"):
             network = self._load_checked(is_text=True)
             inputs = self._tokenize(prompts)
             rows = run_fixed(inputs, load=lambda _: network, batch_rows=4, is_thread_safe=True)

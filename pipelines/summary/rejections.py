@@ -52,8 +52,8 @@ MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has 
 MAX_REASONS = 6  # The summary names this many reasons for losses, and sums up the others.
 MIN_ADVISED_SHARE = 0.2  # A rule or limit that removes less does its job, and gets no advice.
 _OTHER_LANGUAGES = (
-    "  This threshold suits English. In our test, it rejected 4 of 12 true texts in other "
-    "languages: see docs/guides/crawls.md"
+    "  This threshold suits English. It rejects more true texts in other languages: "
+    "see docs/guides/crawls.md"
 )
 _LOSS = re.compile(r"(failed|rejected) (?:later )?(.+)", re.DOTALL)
 _REQUEST_ERRORS = ("http_", "timeout", "disconnected", "bad_response", "unreadable_answer")

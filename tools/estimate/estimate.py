@@ -158,7 +158,7 @@ def measure_recipe(
             f"without a GPU, tokenizing takes {format_range(cpu_s / cores, TIME)} on {cores} "
             "cores. `curate` and `export` do not need it"
         )
-        if rate := H200_IMAGES_PER_S.get(recipe.level or 0):
+        if rate := _get_h200_rate(recipe):
             notes.append(f"with the default tokenizer, an H200 encodes {rate} images per second")
     return phases, notes
 
@@ -223,7 +223,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         if Tables.PACKS.includes(phase.table)
     ]
     for phase in phases:
-        notes += _describe_workers(phase, recipe.level)
+        notes += _describe_workers(phase, _get_h200_rate(recipe))
     needs_all_rows = recipe.duplicates or any(rule.top for rule in recipe.decide.rules)
     if sample.fraction < 1 and needs_all_rows:
         notes.append("quantiles and duplicates were computed within the sample")
@@ -232,7 +232,14 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     return phases, notes
 
 
-def _describe_workers(phase: PhaseEstimate, level: int | None) -> Iterator[str]:
+def _get_h200_rate(recipe: Recipe) -> int | None:
+    """Return the images per second that an H200 encodes at the tokens' level, if it is measured."""
+    if recipe.level is None or recipe.tokenize is None:
+        return None
+    return H200_IMAGES_PER_S.get(recipe.tokenize.operator.level)
+
+
+def _describe_workers(phase: PhaseEstimate, h200_rate: int | None) -> Iterator[str]:
     """Yield notes on what a phase's time includes, and on the cores that its GPUs need."""
     if phase.followers:
         yield f"the time of {phase.table} includes {', '.join(phase.followers)}, in the same pass"
@@ -247,8 +254,7 @@ def _describe_workers(phase: PhaseEstimate, level: int | None) -> Iterator[str]:
         yield f"{phase.table} needs about {cores:,} CPU cores per GPU, or the GPUs wait"
     elif phase.host_s[0]:
         is_tokenizing = parse_table(phase.table).kind in TOKENIZING
-        rate = H200_IMAGES_PER_S.get(level or 0) if is_tokenizing else None
-        rate = rate or GPU_ROWS_PER_S
+        rate = h200_rate if is_tokenizing and h200_rate else GPU_ROWS_PER_S
         cores = math.ceil(rate * phase.host_s[0] / phase.rows[0])
         yield (
             f"with GPUs, {phase.table} would still need {format_range(phase.host_s, TIME)} of CPU "

@@ -182,9 +182,9 @@ def test_a_slow_tokenizer_gets_the_speed_that_a_gpu_has_at_its_level(
         "workspace": str(tmp_path / "workspace"),
         "sources": [{"name": "photos", "kind": "folder", "path": str(photos)}],
         "scores": [{"name": "heuristics", "operators": ["clarity"]}],
-        "documents": {"level": level, "allow_no_text": True},
+        "documents": {"level": 256, "allow_no_text": True},
         "tokenizer": tokenizer,
-        "tokenize": {},
+        "tokenize": {"operator": {"level": level}},
     }
 
     _, notes = measure_recipe(build_recipe(tree), 20, 0, None, 1)
