@@ -185,4 +185,5 @@ def _flatten(path: str, value: Any) -> Iterator[tuple[str, str]]:
         for key, item in value.items():
             yield from _flatten(f"{path}.{key}", item)
     else:
-        yield path, json.dumps(value, ensure_ascii=False)
+        # A tag stores its keys in another order than the recipe's file.
+        yield path, json.dumps(value, ensure_ascii=False, sort_keys=True)

@@ -197,6 +197,16 @@ def test_since_shows_each_passage_of_a_long_setting_that_differs():
     assert max(len(middle), len(end)) < 300
 
 
+def test_since_ignores_the_order_of_an_operators_keys():
+    write_notes(range(3))
+    write_recipe()
+    Path("quotes.txt").write_text("No note has these words in it.")
+    operators = "scores=[{name: words, operators: [{use: reference_texts, paths: [quotes.txt]}]}]"
+    command("curate", "notes.yaml", operators, "--tag", "v1")
+
+    assert "settings: no change" in command("stats", "notes.yaml", operators, "--since", "v1")
+
+
 def test_a_copy_that_a_person_keeps_is_not_counted_against_the_drop_of_its_original():
     for name, side in (("original", 96), ("kept", 80), ("other", 64)):
         save_image(f"pool/{name}.png", 0, side=side, caption="Colours")
