@@ -191,7 +191,8 @@ def _check_modality(recipe: Recipe, place: str, operator: Operator) -> None:
     if supported and not isinstance(recipe.modality, classes):
         names = " or ".join(f"`{modality.name}`" for modality in supported)
         raise ConfigError(
-            f"{place}: {name_of(operator)} is for media {names}, not `{recipe.media}`: remove it"
+            f"{place}: {name_of(operator)} is for media {names}, not `{recipe.media}`: remove it, "
+            "or correct the recipe's `media`"
         )
 
 

@@ -281,7 +281,7 @@ def _check_column(name: str, columns: pa.Schema, expression: str, place: str) ->
     if suggestions and name not in writers:
         hint = f"did you mean `{suggestions[0]}`?"
     elif unwritten:
-        hint = f"the operator `{writers[unwritten[0]]}` writes `{unwritten[0]}` in a score group"
+        hint = f"the operator `{writers[unwritten[0]]}` writes `{unwritten[0]}`: add it to `scores`"
     elif re.search(after_equals, expression):
         fixed = re.sub(after_equals, lambda match: match[1] + literal(name), expression)
         hint = f"for a text, use single quotes, `{fixed}`"

@@ -13,6 +13,7 @@ from typing import Any
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.messages import propose
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.wording import count_of
 from nextscale.pipelines.engine.progress import format_duration
 from nextscale.tools.pages.templates import TEMPLATES
 
@@ -54,6 +55,7 @@ def render(
     environment.filters |= {
         "text": clean,
         "count": "{:,}".format,
+        "count_of": count_of,
         "percent": "{:.1%}".format,
         "duration": format_duration,
         "command": propose,

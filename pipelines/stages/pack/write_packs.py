@@ -159,7 +159,13 @@ class PackTable(PackPhase, Table):
         # `num_purges` counts the removals of outdated documents. It affects the folder's name, so
         # that a folder that has lost documents is never reused.
         from_scratch = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
-        if old is None or not self.continues(old):
+        if old is None or not self.append:
+            return from_scratch, 0
+        if not self.continues(old):
+            logger.warning(
+                f"  {self.table:<28} replaces its {count_of(old.num_rows, 'packs')}, because a "
+                "tokenizer or a setting has changed. They stay for `keep_versions_days`"
+            )
             return from_scratch, 0
         outdated_documents = find_outdated(storage, old, self.components[0])
         if not outdated_documents:
