@@ -201,8 +201,9 @@ def select_outranked(
 ) -> Iterator[str]:
     """Yield `State.outranked` for the samples that a table only rejects because of others."""
     relative = decisions.metadata.get(RELATIVE_RULES, ())
-    # The cut-offs of a selection's own rules start with the rule's number.
-    cuts = decisions.metadata["cuts"]["quantiles"]
+    # The cut-offs of a selection's own rules start with the rule's number. A table without
+    # relative rules may have no cut-offs, like the union of a comparison's variants.
+    cuts = decisions.metadata["cuts"]["quantiles"] if relative else ()
     rankings = [name for name in relative if name in {cut.rpartition(":")[2] for cut in cuts}]
 
     def fails_only(names: Sequence[str]) -> str:
