@@ -1,7 +1,8 @@
 """A newcomer's trial: the README's commands take img2dataset's tars on S3 to a trained step.
 
 The store is SeaweedFS, the captioner is llama.cpp's server, and a second shard is processed on a
-Ray cluster of two nodes. No line of the recipe is edited.
+Ray cluster of two nodes. The only edit of the recipe names a stand-in for the classifier of
+unsafe images.
 """
 
 import io
@@ -25,6 +26,7 @@ from nextscale.examples.demo.photographs import read_photographs
 from nextscale.infra.store.storage import Storage
 from tests.clusters.runs import Command
 from tests.clusters.servers import free_ports, wait_until
+from tests.guides import stand_ins
 from tests.inference.serving import serve_llama_cpp
 
 pytestmark = pytest.mark.nightly
@@ -32,6 +34,7 @@ pytestmark = pytest.mark.nightly
 README = Path(__file__).parents[2] / "README.md"
 SHARDS = (("astronaut", "chelsea", "china", "gravel"), ("coffee", "flower", "rocket", "chelsea"))
 SHORT_SIDE = 384
+CLASSIFIER = "Freepik/nsfw_image_detector"
 
 
 def write_shard(bucket: Storage, shard: int) -> None:
@@ -63,6 +66,14 @@ def write_shard(bucket: Storage, shard: int) -> None:
     bucket.write(f"tars/{shard:05d}.tar", buffer.getvalue())
     bucket.write_rows(f"tars/{shard:05d}.parquet", pa.Table.from_pylist(rows))
     bucket.write_json(f"tars/{shard:05d}_stats.json", {"count": len(rows)})
+
+
+def replace_classifier(recipe: Path) -> None:
+    folder = recipe.with_name("classifier")
+    stand_ins.MODELS[CLASSIFIER](folder)
+    text, count = re.subn(rf"model: {CLASSIFIER}\S*", f"model: {folder}", recipe.read_text())
+    assert count == 1
+    recipe.write_text(text)
 
 
 @contextmanager
@@ -115,6 +126,8 @@ def test_the_commands_of_the_readme_lead_from_tars_to_a_trained_step(
             command = Command(tmp_path, line.replace("--ray auto", f"--ray {ray_address}"))
             command.finish()
             outputs.append(command.log.read_text())
+            if printed.startswith("init"):
+                replace_classifier(tmp_path / "images.yaml")
     _, first_run, second_run, status, *_ = outputs
     assert "longest step" in first_run
     assert "longest step" in second_run
