@@ -69,6 +69,8 @@ class Datasets(NamedTuple):
 
     documents: Documents
     phases: dict[str, Phase]  # They would build all documents of the datasets that may lack some.
+    # The tokens of these documents, by table. Another run may have extended the stored ones since.
+    tokens: dict[str, TableRecord]
 
 
 class MixResult(NamedTuple):
@@ -96,7 +98,7 @@ def curate_datasets(
         run(recipe, "curate", yes=yes)
     datasets = distinct_datasets(recipes)
     _calibrate_on_all(datasets, yes=yes)
-    curated = Datasets({}, {})
+    curated = Datasets({}, {}, {})
     for recipe in datasets:
         is_selective = may_lack_documents(mixture, recipes, recipe)
         _tokenize(mixture, recipes, recipe, () if is_selective else None, curated, yes=yes)
@@ -114,7 +116,7 @@ def curate_datasets(
 def select_components(
     mixture: Mixture,
     recipes: Mapping[str, Recipe],
-    documents: Documents,
+    datasets: Datasets,
     action: TableAction = materialize,
 ) -> list[PackComponent]:
     """Return the tokens of each component, with the decisions that select its documents."""
@@ -123,8 +125,8 @@ def select_components(
         recipe = recipes.get(component.name)
         # Another component may have written the documents at another level since.
         if recipe and not isinstance(action, DryRun):
-            save_record(mixture.storage, documents[recipe.tokens_name])
-        components.append(_prepare_component(mixture, component, recipe, documents, action))
+            save_record(mixture.storage, datasets.documents[recipe.tokens_name])
+        components.append(_prepare_component(mixture, component, recipe, datasets, action))
     return components
 
 
@@ -132,7 +134,7 @@ def tokenize_and_pack(
     mixture: Mixture,
     recipes: Mapping[str, Recipe],
     datasets: Datasets,
-    select: Callable[[Documents], list[PackComponent]],
+    select: Callable[[], list[PackComponent]],
     *,
     yes: bool,
 ) -> MixResult:
@@ -142,7 +144,7 @@ def tokenize_and_pack(
         mixture: The mixture.
         recipes: The recipe of each component that has one.
         datasets: The result of `curate_datasets`. It is updated in place.
-        select: Returns the components, with the tokens that exist for these documents.
+        select: Returns the components, with the tokens that ``datasets`` has at that time.
         yes: As for `run`.
     """
     names = _selective_components(mixture, recipes)
@@ -155,7 +157,7 @@ def tokenize_and_pack(
         for recipe in distinct_datasets({name: recipes[name] for name in extended}):
             needing = [c for c in prefixed if recipes[c.name].tokens_name == recipe.tokens_name]
             _tokenize(mixture, recipes, recipe, needing, datasets, yes=yes)
-        return select(datasets.documents)
+        return select()
 
     def pack_prefixes(components: list[PackComponent]) -> MixResult:
         stored = {name: size for name, size in load_fractions(mixture).items() if name in names}
@@ -180,7 +182,7 @@ def tokenize_and_pack(
                 extended = list(error.factors)
                 extents |= {name: extents[name].extend(error.factors[name]) for name in extended}
 
-    components = select(datasets.documents)
+    components = select()
     if not names:
         return _pack(mixture, components, recipes, yes=yes)
     selective = distinct_datasets({name: recipes[name] for name in names})
@@ -239,6 +241,7 @@ def _tokenize(
         is_interim=bool(components),  # Their prefixes may have to grow.
     )
     datasets.documents[recipe.tokens_name] = tables[Tables.DOCUMENTS.of(recipe.dataset)]
+    datasets.tokens.update({name: tables[name] for name in filter(Tables.TOKENS.includes, tables)})
 
 
 def describe_selection(
@@ -412,7 +415,7 @@ def _prepare_component(
     mixture: Mixture,
     component: MixtureComponent,
     recipe: Recipe | None,
-    documents: Documents,
+    datasets: Datasets,
     action: TableAction,
 ) -> PackComponent:
     """Return the stored tables from which a mixture component is packed.
@@ -426,8 +429,10 @@ def _prepare_component(
         dataset = dataset_of(storage, component.tokens)
         loaded = load_component(storage, component, component.tokens, dataset)
         return _with_own_selection(storage, loaded, component.tokens)
-    own_documents = documents[recipe.tokens_name]
-    loaded = load_component(storage, component, recipe.tokens_name, recipe.dataset, own_documents)
+    own_documents = datasets.documents[recipe.tokens_name]
+    loaded = load_component(
+        storage, component, recipe.tokens_name, recipe.dataset, own_documents, datasets.tokens
+    )
     if component.chat:
         phases = chat_phases(recipe, own_documents, loaded.tables)
         phases = [phase.with_max_failed(recipe.max_failed) for phase in phases]

@@ -7,6 +7,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.status import Comparison, DryRun
 from nextscale.pipelines.mixtures.components import (
+    Datasets,
     Documents,
     dataset_names,
     describe_packs,
@@ -46,7 +47,7 @@ def compare_packs(
 ) -> list[Comparison]:
     """Compare the tables after the datasets' tokens with the stored ones. The packs come last."""
     dry_run = DryRun()
-    components = select_components(mixture, recipes, documents, dry_run)
+    components = select_components(mixture, recipes, Datasets(documents, {}, {}), dry_run)
     components = hold_out(mixture, components, recipes, later_recipes, dry_run)
     if not any(comparison.is_outdated for comparison in dry_run.comparisons):
         components = with_prefixes(mixture, components, load_fractions(mixture))

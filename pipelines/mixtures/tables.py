@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import combinations
+from types import MappingProxyType
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
@@ -71,6 +72,7 @@ def load_component(
     tokens: str,
     dataset: str,
     documents: TableRecord | None = None,
+    known: Mapping[str, TableRecord] = MappingProxyType({}),
 ) -> PackComponent:
     """Load the records of the tokens and decisions that one component of a mixture packs.
 
@@ -80,12 +82,13 @@ def load_component(
         tokens: The name of its tokens table.
         dataset: The name of its dataset.
         documents: The documents of the tokens. Default: the latest ones of the dataset.
+        known: Tables of tokens to use instead of their latest versions.
 
     Raises:
         ConfigError: The tokens are missing, or their documents have changed.
     """
-    variants = range(component.noise_variants)
-    tables = [load_existing(storage, noise_variant_table(tokens, variant)) for variant in variants]
+    names = (noise_variant_table(tokens, variant) for variant in range(component.noise_variants))
+    tables = [known.get(name) or load_existing(storage, name) for name in names]
     documents = documents or load_record(storage, Tables.DOCUMENTS.of(dataset))
     if component.tokens and documents is not None and documents.row_filter.only_needed:
         raise ConfigError(

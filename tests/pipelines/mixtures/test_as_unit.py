@@ -91,6 +91,33 @@ def test_photos_edits_and_clips_are_only_encoded_if_they_are_packed():
     assert dict(select("SELECT dataset, count(*) FROM tokens GROUP BY ALL")) == packed
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("num_steps", [1, 3])
+def test_a_second_run_may_overtake_a_run_of_the_same_mixture(monkeypatch, num_steps):
+    monkeypatch.setattr(extents, "MIN_TEXTS", 1)
+    monkeypatch.setattr(needed, "TEXTS_AHEAD", 0)
+    save_texts("few", 4)
+    save_texts("many", 40)
+    write_mixture({"many": 3, "few": 2})
+    tokenize = components._tokenize
+    steps = []
+    second_uses = Counter()
+
+    def tokenize_and_fall_behind(*arguments, yes):
+        tokenize(*arguments, yes=yes)
+        steps.append(arguments)
+        if len(steps) == num_steps:
+            mix("mix.yaml")
+            second_uses.update(read_uses("mix"))
+
+    monkeypatch.setattr(components, "_tokenize", tokenize_and_fall_behind)
+    mix("mix.yaml")
+
+    assert read_uses("mix") == second_uses
+    assert second_uses.total() > 4
+    assert "outdated" not in command("status", "mix.yaml")
+
+
 @pytest.mark.parametrize("max_epochs", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_shares_without_a_budget_pack_the_documents_of_all_tokens(monkeypatch, max_epochs):
     monkeypatch.setattr(extents, "MIN_TEXTS", 1)
