@@ -185,15 +185,6 @@ def to_device(batch: "torch.Tensor", device: "str | torch.device") -> "torch.Ten
     return batch.pin_memory().to(device, non_blocking=True)
 
 
-def to_host(batch: "torch.Tensor") -> "torch.Tensor":
-    """Copy a tensor to the CPU. A GPU writes to pinned memory, which is several times as fast."""
-    import torch
-
-    if not batch.is_cuda:
-        return batch.cpu()
-    return torch.empty(batch.shape, dtype=batch.dtype, device="cpu", pin_memory=True).copy_(batch)
-
-
 def stack_on_device(
     arrays: "Sequence[NDArray[Any]]", num_rows: int, device: "str | torch.device"
 ) -> "torch.Tensor":

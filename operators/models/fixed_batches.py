@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.networks.batch_threads import map_batches
 from nextscale.infra.networks.devices import choose_device
-from nextscale.infra.networks.memory import max_batch_rows, stack_on_device, to_host
+from nextscale.infra.networks.memory import max_batch_rows, stack_on_device
 from nextscale.infra.tables.accounting import record_padding
 
 if TYPE_CHECKING:  # PyTorch takes seconds to import, and recipes import all operators.
@@ -89,7 +89,7 @@ def run_fixed(
     with deterministic_mode:
         results = list(map_batches(run_batch, starts, is_parallel=is_parallel))
         # Only this line waits for the GPU, so each batch is sent while the previous one runs.
-        outputs = iter(to_host(torch.cat(results).float()).numpy())
+        outputs = iter(torch.cat(results).float().cpu().numpy())
 
     record_padding(len(valid_rows), batch_rows)  # Updates this process's usage statistics.
     return [None if row is None else next(outputs) for row in rows]
