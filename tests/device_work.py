@@ -26,6 +26,8 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.flop_counter import flop_registry
 
+from nextscale.infra.networks.cuda_graphs import CudaGraphs
+
 # NVIDIA's peak of an H100 SXM in bf16, and what its kernels usually reach, in FLOP/s and bytes/s.
 PEAK_FLOPS = 989e12
 BF16_FLOPS = 700e12
@@ -149,12 +151,21 @@ class _Counter(TorchDispatchMode):
 
 
 class _Autocast(TorchFunctionMode):
-    def __init__(self, enabled: bool) -> None:
+    def __init__(self, enabled: bool, casts: list[bool]) -> None:
         super().__init__()
         self.enabled = enabled
+        self.casts = casts
+
+    def __enter__(self):
+        self.casts.append(self.enabled)
+        return super().__enter__()
+
+    def __exit__(self, *error):
+        self.casts.pop()
+        return super().__exit__(*error)
 
     def __torch_function__(self, function, types, args=(), kwargs=None):
-        if self.enabled and (dtype := _AUTOCAST.get(getattr(function, "__name__", ""))):
+        if self.casts[-1] and (dtype := _AUTOCAST.get(getattr(function, "__name__", ""))):
             args, kwargs = tree_map_only(Tensor, lambda x: x.to(dtype), (args, kwargs))
         return function(*args, **kwargs or {})
 
@@ -184,13 +195,26 @@ def count_work() -> Iterator[Work]:
     """Count the operations of the block on `meta` tensors, whose device has an H100's memory."""
     work = Work()
     autocast = torch.autocast
+    is_autocast_enabled = torch.is_autocast_enabled
+    map_graphs = CudaGraphs.map
+    casts = [False]  # Whether each enclosing block of autocast is enabled.
 
     def attend(query, key, value, *_, **__):
         return Kernel.apply(work, 4 * query.numel() * key.shape[-2], query, key, value)
 
     def cast(device_type, dtype=None, enabled=True):  # PyTorch rejects `meta`
         is_meta = device_type == "meta"
-        return _Autocast(enabled) if is_meta else autocast(device_type, dtype, enabled)
+        return _Autocast(enabled, casts) if is_meta else autocast(device_type, dtype, enabled)
+
+    def is_casting(*device_type):
+        return casts[-1] if device_type == ("meta",) else is_autocast_enabled(*device_type)
+
+    def replay(graphs, function, values, *arguments, **options):
+        """The host launches a graph, and copies its input and its output."""
+        num_operations = work.num_operations + 3 * len(values)
+        results = map_graphs(graphs, function, values, *arguments, **options)
+        work.num_operations = num_operations
+        return results
 
     def normalise(norm, x):
         if torch.compiler.is_compiling():
@@ -216,6 +240,8 @@ def count_work() -> Iterator[Work]:
         patch.setattr(F, "linear", torch._C._nn.linear)
         patch.setattr(nn.RMSNorm, "forward", normalise)
         patch.setattr(torch, "autocast", cast)
+        patch.setattr(torch, "is_autocast_enabled", is_casting)
+        patch.setattr(CudaGraphs, "map", replay)
         patch.setattr(torch, "compile", lambda function, **_: compile_counted(function))
         patch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
         for name, function in memory.items():

@@ -142,10 +142,13 @@ def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe,
     assert hashes_by_pack_set["shapes-64"].isdisjoint(hashes_by_pack_set["shapes-64-validation"])
     # The fixture draws 6 images of each of 60 scenes, and copies have the same hash.
     packed = hashes_by_pack_set["shapes-64"] | hashes_by_pack_set["shapes-64-validation"]
-    related = nextscale.connect(recipe).sql(
-        "SELECT sha256 FROM held_out JOIN scores USING (sample_id) WHERE role = 'related'"
-    )
-    assert len(packed.union(*related.fetchall())) == 360
+    copies = nextscale.connect(recipe).sql("""
+        SELECT sha256 FROM held_out JOIN scores USING (sample_id)
+        WHERE role IN ('related', 'uncertain_copy')
+    """)
+    copy_hashes = {sha256 for [sha256] in copies.fetchall()}
+    assert copy_hashes.isdisjoint(hashes_by_pack_set["shapes-64"])
+    assert len(packed | copy_hashes) == 360
     # `hold_out=0.1` selects at random, so the size of the validation set is only roughly known.
     assert 25 < len(hashes_by_pack_set["shapes-64-validation"]) < 75
     for name in hashes_by_pack_set:

@@ -1,10 +1,10 @@
 import os
 import threading
-from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -176,22 +176,27 @@ def test_random_batches_reuse_each_row_group_for_many_images(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row_group_reads: list[int]
 ) -> None:
     images = _open_row_groups(tmp_path, num_cached=8)
-    draw_counts = Counter[int]()
+    draws: list[int] = []
     learning = Learning(batch_size=4, level_512_share=0.0)
     original_rgb = DecodedImages.rgb
     monkeypatch.setattr(
         DecodedImages,
         "rgb",
-        lambda self, number: draw_counts.update([number]) or original_rgb(self, number),
+        lambda self, number: draws.append(number) or original_rgb(self, number),
     )
     # With threads, their timing would decide which groups the cache evicts.
     for step in range(160):
         _step(learning, images, step)
-    assert draw_counts.total() == 4 * 160
+    assert len(draws) == 4 * 160
     # Each of the 4 images of a batch changes its row group every 16 steps, so about 10 times.
-    assert 4 * 9 <= len(row_group_reads) <= 4 * 11
+    groups = [number // 64 for number in draws]
+    num_visits = sum(len(list(groupby(groups[place::4]))) for place in range(4))
+    assert 4 * 9 <= num_visits <= 4 * 11
+    # A visit needs at most one read, and none if the cache still has the group.
+    assert set(row_group_reads) == set(groups)
+    assert len(row_group_reads) <= num_visits
     # Independent draws of 640 among 2,560 images would give 567 distinct images.
-    assert len(draw_counts) > 450
+    assert len(set(draws)) > 450
 
 
 def _step(learning: Learning, images: ImageDataset, step: int) -> Batch:
