@@ -232,7 +232,8 @@ class ImageFeatures(Operator):
         with suppress(OSError):
             return np.load(io.BytesIO(cache.read(file)))
 
-        with announce_if_slow(f"  encoding {count_of(len(prompts), 'prompts')}, only this once"):
+        texts = count_of(len(prompts), "texts")
+        with announce_if_slow(f"  encoding {texts} to compare images with, only this once"):
             network = self._load_checked(is_text=True)
             inputs = self._tokenize(prompts)
             rows = run_fixed(inputs, load=lambda _: network, batch_rows=4, is_thread_safe=True)
