@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.tokenize_offline.text import TURN_END, TURN_START, TextTokenizer
+from nextscale.tokenize_offline.text import TURN_END, TURN_START, TextEncoder, TextTokenizer
 
 ROLES = (None, "system", "user", "assistant")  # A text with the role None is not a message.
 SPEAKERS = {"condition": "user", "target": "assistant"}
@@ -63,7 +63,7 @@ class Transcript:
     tokens of ChatML.
     """
 
-    def __init__(self, tokenizer: TextTokenizer) -> None:
+    def __init__(self, tokenizer: TextEncoder) -> None:
         self.tokenizer = tokenizer
         self.segments: list[dict[str, Any]] = []
         self._open_role: str | None = None  # None means that no message is open.
@@ -201,7 +201,7 @@ def check_framing(tokenizer: TextTokenizer, source: str) -> None:
     compare("its chat", ids, expected)
 
 
-def add_end(segments: list[dict[str, Any]], tokenizer: TextTokenizer, is_chat: bool) -> None:
+def add_end(segments: list[dict[str, Any]], tokenizer: TextEncoder, is_chat: bool) -> None:
     """Append the end-of-text token to the segments of a document, in place.
 
     If the last segment is a text with loss, or the end of a chat, the token is appended to it.

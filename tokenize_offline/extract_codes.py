@@ -22,6 +22,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.networks.batch_threads import map_batches
 from nextscale.infra.networks.devices import check_device, choose_device
+from nextscale.infra.networks.memory import drop_outdated
 from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import CHOICES, TOKEN_SEGMENT, TOKENS, digest
 from nextscale.infra.sequence import layout
@@ -191,7 +192,7 @@ class ExtractCodes(Operator):
         tokenizer = self.tokenizer
         # This raises if the ids exceed int32.
         vocabulary = layout.Vocabulary(tokenizer.num_codes, self._text_size, tokenizer.bitwise)
-        begin_ids = self._text.begin_ids if self.vocabulary else ()
+        begin_ids = self.load_vocabulary().begin_ids if self.vocabulary else ()
         framing = {"begin_ids": list(begin_ids)} if begin_ids else {}
         return framing | {
             "tokenizer_id": identity,
@@ -246,8 +247,13 @@ class ExtractCodes(Operator):
             return self.batch_rows or 1
         return self._gpu_batch_rows
 
+    def load_vocabulary(self) -> text.TextEncoder:
+        """Load the current files of the vocabulary, which workers then get with this operator."""
+        drop_outdated(self, "_text", self.vocabulary_id)
+        return self._text
+
     @cached_property
-    def _text(self) -> text.TextTokenizer:
+    def _text(self) -> text.TextEncoder:
         """The loaded text tokenizer. Raises ConfigError for its framing, or a low ``text_size``."""
         tokenizer = text.load(self.vocabulary)
         chats.check_framing(tokenizer, self.vocabulary)
@@ -260,6 +266,9 @@ class ExtractCodes(Operator):
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the fields without loaded models, plus the tokenizer id that workers verify."""
         state = {field.name: getattr(self, field.name) for field in fields(self)}
+        # Importing transformers would cost each worker several seconds, and half a gigabyte.
+        if "_text" in vars(self) and (encoder := self._text.for_workers()):
+            state["_text"] = encoder
         return state | {"_id_on_driver": vars(self).get("_id_on_driver") or self.tokenizer_id}
 
     def preprocess(self, batch: pa.Table) -> Iterator[Converted | dict[str, str] | None]:

@@ -15,7 +15,7 @@ import re
 import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -56,16 +56,53 @@ class TurnTokens(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class TextTokenizer:
-    """Converts text to ids and ids to text."""
+class TextEncoder:
+    """Converts text to ids."""
 
     size: int  # Every id is below this number.
     end_of_text: int
     encode: Callable[[str], list[int]]
-    decode: Callable[[Sequence[int]], str]
     turn_tokens: TurnTokens | None  # ChatML's special tokens, if the vocabulary has them.
     begin_ids: tuple[int, ...] = ()  # The ids before each document, such as Llama's <s>.
+
+    def for_workers(self) -> "TextEncoder | None":
+        """Return a copy that needs no `transformers`, or None if workers must load their own."""
+        if not isinstance(self.encode, _BackendEncoder):
+            return None
+        return TextEncoder(
+            self.size, self.end_of_text, self.encode, self.turn_tokens, self.begin_ids
+        )
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class TextTokenizer(TextEncoder):
+    """Also converts ids to text."""
+
+    decode: Callable[[Sequence[int]], str]
     original: Any = None  # The tokenizer of `transformers`, or None for the bundled vocabulary.
+
+
+@dataclass(frozen=True, eq=False)
+class _BackendEncoder:
+    """Encodes a text with the library `tokenizers`, without framing and without added tokens."""
+
+    settings: str  # The content of a tokenizer.json.
+    spellings: dict[int, list[int]]  # The ids that replace each added token.
+
+    def __call__(self, text: str) -> list[int]:
+        # Only this method does not track the offsets of the tokens, which saves a fifth.
+        [encoding] = self._backend.encode_batch_fast([text], add_special_tokens=False)
+        ids: list[int] = encoding.ids
+        if self.spellings.keys().isdisjoint(ids):
+            return ids
+        return [part for id_ in ids for part in self.spellings.get(id_, (id_,))]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _BackendEncoder, (self.settings, self.spellings)
+
+    @cached_property
+    def _backend(self) -> Any:
+        return _parse_backend(self.settings)
 
 
 def load(source: str = "") -> TextTokenizer:
@@ -138,7 +175,7 @@ def _load_bundled() -> TextTokenizer:
 
     turn_tokens = TurnTokens(special[TURN_START], special[TURN_END])
     return TextTokenizer(
-        encoding.n_vocab, special[END_OF_TEXT], encode, encoding.decode, turn_tokens
+        encoding.n_vocab, special[END_OF_TEXT], encode, turn_tokens, decode=encoding.decode
     )
 
 
@@ -175,7 +212,7 @@ def _load_transformers(source: str, folder: Path) -> TextTokenizer:
         turn_tokens = TurnTokens(vocabulary[TURN_START], vocabulary[TURN_END])
     encode = _create_encoder(tokenizer)
     return TextTokenizer(
-        len(tokenizer), int(end), encode, decode, turn_tokens, begin_ids, tokenizer
+        len(tokenizer), int(end), encode, turn_tokens, begin_ids, decode=decode, original=tokenizer
     )
 
 
@@ -183,12 +220,11 @@ def _create_encoder(tokenizer: Any) -> Callable[[str], list[int]]:
     """Return a function that encodes a text without framing, and without added tokens."""
     if not hasattr(tokenizer, "backend_tokenizer"):
         return partial(tokenizer.encode, add_special_tokens=False, split_special_tokens=True)
-    from tokenizers import Tokenizer
 
     # `split_special_tokens` would still match the added tokens that are not special.
     removed: dict[str, object] = {"added_tokens": [], "truncation": None, "padding": None}
-    settings = json.loads(tokenizer.backend_tokenizer.to_str()) | removed
-    backend = Tokenizer.from_str(json.dumps(settings))
+    settings = json.dumps(json.loads(tokenizer.backend_tokenizer.to_str()) | removed)
+    backend = _parse_backend(settings)
 
     # The model itself may also contain added tokens, as Unigram does. They are spelled out.
     spellings = {}
@@ -196,13 +232,11 @@ def _create_encoder(tokenizer: Any) -> Callable[[str], list[int]]:
         name = backend.id_to_token(id_)
         if name is not None:
             spellings[id_] = [token.id for char in name for token in backend.model.tokenize(char)]
+    return _BackendEncoder(settings, spellings)
 
-    def encode(text: str) -> list[int]:
-        # Only this method does not track the offsets of the tokens, which saves a fifth.
-        [encoding] = backend.encode_batch_fast([text], add_special_tokens=False)
-        ids: list[int] = encoding.ids
-        if spellings.keys().isdisjoint(ids):
-            return ids
-        return [part for id_ in ids for part in spellings.get(id_, (id_,))]
 
-    return encode
+@lru_cache(maxsize=1)  # Each task may receive its own copy of the settings.
+def _parse_backend(settings: str) -> Any:
+    from tokenizers import Tokenizer
+
+    return Tokenizer.from_str(settings)

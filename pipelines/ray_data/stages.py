@@ -445,6 +445,8 @@ def identify_codes(codes: ExtractCodes) -> str:
             "some images with a recipe, and set `calibration` to their codebook.safetensors"
         )
     with explain_errors():
+        if codes.vocabulary:
+            codes.load_vocabulary()
         return row_spec({"operators": (codes,)})
 
 

@@ -1,6 +1,10 @@
 """A user's vocabulary gets its own framing, or is refused."""
 
 import json
+import pickle
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +14,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from nextscale.infra.errors import ConfigError
 from nextscale.lab.sampling.trained_model import PromptEncoder
+from nextscale.pipelines.ray_data.stages import identify_codes
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tools.commands.cli import main
@@ -48,6 +53,37 @@ def test_a_text_has_the_ids_of_its_tokenizer(tmp_path, frame):
     assert ids_of(row) == (expected if "</s>" in frame else [*expected, END])
     assert len(row["segments"]) == 1  # Only such a text can be cut.
     assert operator.metadata.get("begin_ids") == ([BEGIN] if "<s>" in frame else None)
+
+
+TOKENIZE_IN_WORKER = """
+import pickle, sys
+from tests.tokenize_offline.chat_rows import ids_of, tokenize
+
+[row] = tokenize(pickle.load(sys.stdin.buffer), [("user", "A </s>?"), ("assistant", "A mill.")])
+print(ids_of(row))
+assert not {"transformers", "torch"} & set(sys.modules)
+"""
+
+
+def test_a_worker_gets_the_vocabulary_from_the_driver_and_imports_no_transformers(tmp_path):
+    operator = ExtractCodes(vocabulary=save_vocabulary(tmp_path / "words"))
+    assert operator.metadata["begin_ids"] == [BEGIN]
+    sent = pickle.dumps(operator)
+    [row] = tokenize(operator, [("user", "A </s>?"), ("assistant", "A mill.")])
+    shutil.rmtree(tmp_path / "words")
+    command = [sys.executable, "-c", TOKENIZE_IN_WORKER]
+    output = subprocess.check_output(command, input=sent, cwd=Path(__file__).parents[2])
+    assert json.loads(output) == ids_of(row)
+
+
+def test_workers_get_the_changed_files_of_a_vocabulary_that_was_loaded_before(tmp_path):
+    operator = ExtractCodes(vocabulary=save_vocabulary(tmp_path))
+    tokenize(operator, [(None, "A mill.")])
+    save_vocabulary(tmp_path, frame="$A")
+    identify_codes(operator)
+    [row] = tokenize(pickle.loads(pickle.dumps(operator)), [(None, "A mill.")])
+    assert ids_of(row) == [*AutoTokenizer.from_pretrained(tmp_path).encode("A mill."), END]
+    assert BEGIN not in ids_of(row)
 
 
 def test_the_end_token_may_also_stand_for_unknown_words(tmp_path):
