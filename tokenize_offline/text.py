@@ -112,9 +112,12 @@ def load(source: str = "") -> TextTokenizer:
     """
     if not source:
         return _load_bundled()
-    with explain_loading(source, "a text tokenizer"):
-        folder = _download(source)
-    return _load_transformers(source, folder)
+    try:
+        with explain_loading(source, "a text tokenizer"):
+            folder = _download(source)
+        return _load_transformers(source, folder)
+    except ConfigError as error:  # A recipe may have several models.
+        raise ConfigError(f"`vocabulary`: {error}") from error
 
 
 def num_rows(source: str = "") -> int:

@@ -114,5 +114,5 @@ def test_identities_differ_by_source(tmp_path: Path) -> None:
 def test_a_folder_without_tokenizer_is_rejected(tmp_path: Path, content: str | None) -> None:
     if content:
         (tmp_path / "tokenizer.json").write_text(content)
-    with pytest.raises(ConfigError, match="cannot be loaded"):
+    with pytest.raises(ConfigError, match=r"^`vocabulary`: .* cannot be loaded"):
         text.load(str(tmp_path))
