@@ -15,7 +15,6 @@ import tempfile
 import time
 from pathlib import Path
 
-import huggingface_hub.constants
 import numpy as np
 import psutil
 import yaml
@@ -66,8 +65,6 @@ def main(tar_rows: int = 4500) -> None:
         folder = Path(name)
         (folder / "data").mkdir()
         os.environ[stubs.FOLDER_VARIABLE] = name
-        # The features of the stubs' prompts must not reach the user's cache.
-        huggingface_hub.constants.HF_ASSETS_CACHE = str(folder / "assets")
         stubs.for_tiny_images()
         session.MIN_SECONDS = float("inf")
         logging.getLogger("nextscale").setLevel(logging.ERROR)

@@ -26,7 +26,6 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
-import huggingface_hub.constants
 import psutil
 import yaml
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
@@ -222,9 +221,6 @@ def write_data(folder: Path, kind: str, num_rows: int, media: Path | None) -> No
 
 def start_session(folder: Path, kind: str) -> AbstractContextManager[None]:
     """Install the stubs in all processes, and return nextscale's session with a pretended GPU."""
-    if kind != "networks":  # The features of the stubs' prompts must not reach the user's cache.
-        os.environ["HF_ASSETS_CACHE"] = str(folder / "assets")
-        huggingface_hub.constants.HF_ASSETS_CACHE = str(folder / "assets")
     os.environ[stubs.FOLDER_VARIABLE] = str(folder)
     # Workers import the stubs before they get the driver's search path.
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)

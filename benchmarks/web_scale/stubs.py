@@ -17,6 +17,7 @@ import pyarrow as pa
 from nextscale.infra.networks import devices
 from nextscale.infra.store import storage
 from nextscale.operators.image import signature
+from nextscale.operators.models import image_features
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.pipelines.stages.extract_codes import calibrate_tokenizer
@@ -45,6 +46,9 @@ def for_real_networks() -> None:
 def for_real_media() -> None:
     """Replace only the networks. Their inputs are prepared and sent as in a real run."""
     for_real_networks()
+    # In the user's cache, the stubs' features of prompts would falsify the scores of real runs.
+    cache_folder = f"{os.environ[FOLDER_VARIABLE]}/assets/nextscale"
+    image_features._cache = lambda: storage.Storage(cache_folder)
     ImageFeatures._load = lambda _, is_text, *__: _encode_texts if is_text else _encode_pixels
     # The check would load the text tokenizer again for each set of prompts.
     ImageFeatures._load_checked = lambda encoder, *, is_text: encoder._load(is_text)

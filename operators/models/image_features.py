@@ -226,7 +226,7 @@ class ImageFeatures(Operator):
 
         Once the prompts are cached, workers do not have to load or run the text encoder.
         """
-        cache_key = digest(str(self.version), self.identity, *prompts)
+        cache_key = digest("text", str(self.version), self.identity, *prompts)
         cache = _cache()
         file = f"prompts-{cache_key}.npy"
         with suppress(OSError):
