@@ -266,7 +266,7 @@ class ExtractCodes(Operator):
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the fields without loaded models, plus the tokenizer id that workers verify."""
         state = {field.name: getattr(self, field.name) for field in fields(self)}
-        # Importing transformers would cost each worker several seconds, and half a gigabyte.
+        # Importing transformers would cost each worker several seconds, and much memory.
         if "_text" in vars(self) and (encoder := self._text.for_workers()):
             state["_text"] = encoder
         return state | {"_id_on_driver": vars(self).get("_id_on_driver") or self.tokenizer_id}
